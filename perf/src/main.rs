@@ -23,8 +23,8 @@ use sakia_bench::error::BenchError;
 
 use crate::options::{Options, repository, target_dir};
 use crate::scenarios::{
-    attribution, behind, compaction, compare, console, cost, cpu_regression, e2e, failover, fairness, offsets, reads,
-    security, shards, tier, transactions,
+    attribution, behind, compaction, compare, console, cost, cpu_regression, e2e, failover, fairness, mirror, offsets,
+    reads, security, shards, tier, transactions,
 };
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
@@ -59,6 +59,8 @@ enum Scenario {
     Attribution,
     /// Compare the CPU time that Sakia and Apache Kafka need to compact 1 GB
     Compaction,
+    /// Compare the CPU time that `sakia mirror` and MirrorMaker 2 need to copy 1 GB
+    Mirror,
     /// Compare the CPU time that Sakia and Apache Kafka need for transactional producers
     Transactions,
     /// Measure how the load time of a group coordinator depends on the number of past commits
@@ -98,6 +100,7 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
         Scenario::Console => ("console", console::run(options)?),
         Scenario::Fairness(args) => ("fairness", fairness::run(args, options)?),
         Scenario::Cpu(args) => return cpu_regression::run(args, options),
+        Scenario::Mirror => return mirror::run(options),
         Scenario::Compaction => return compaction::run(options),
         Scenario::Transactions => return transactions::run(options),
         Scenario::Offsets => return offsets::run(options),

@@ -115,9 +115,14 @@ impl Process {
         let _ = self.child.wait();
     }
 
+    /// Sends the signal with this name, without its `SIG`.
+    pub(crate) fn signal(&self, name: &str) -> Result<(), BenchError> {
+        output_of(Command::new("sh").args(["-c", &format!("kill -s {name} {}", self.id())])).map(drop)
+    }
+
     /// Requests a clean shutdown with SIGTERM, and waits until the process has exited successfully.
     pub(crate) fn stop(&mut self) -> Result<(), BenchError> {
-        output_of(Command::new("sh").args(["-c", &format!("kill {}", self.id())]))?;
+        self.signal("TERM")?;
         let status =
             self.child.wait().map_err(|error| BenchError::with_context("failed to wait for a server", error))?;
         if status.success() { Ok(()) } else { self.check_running() }

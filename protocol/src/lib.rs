@@ -9,6 +9,7 @@
 //! - [`batch`] validates, builds and scans record batches.
 //! - [`client`] has what all clients share: sessions, version negotiation and common requests.
 //! - [`consumer`] decodes the assignments of groups, and finds the aborted batches of a fetch.
+//! - [`mirror`] has the rules for copying a log from another cluster at the same offsets.
 //! - [`produce_view`], [`fetch_view`] and [`fetch_response`] are hand-written, zero-copy replacements for the generated
 //!   Produce and Fetch types on the hot path. They share [`topic_ref`].
 
@@ -25,6 +26,7 @@ pub mod header;
 pub mod ids;
 pub mod list_offsets;
 pub mod messages;
+pub mod mirror;
 pub mod produce_view;
 pub mod topic_ref;
 pub mod transaction;

@@ -9,6 +9,7 @@
 //! | [`advice`] | Finds settings that cost throughput, money or durability. |
 //! | [`bill`] | Adds up the costs, and compares them with those of direct replication. |
 //! | [`topology`], [`replicas`], [`lag`] | Summarize brokers, the logs of partitions, and the offsets of groups. |
+//! | [`mirror`] | Summarizes the lag and the errors of mirrored topics. |
 //! | [`metrics`] | Merges the metrics of the brokers into rates and quantiles. |
 //! | [`format`](mod@format), [`parse`] | Write and read quantities with units. |
 //! | [`chart`] | Draws charts as SVG. |
@@ -20,6 +21,7 @@ pub mod format;
 pub mod health;
 pub mod lag;
 pub mod metrics;
+pub mod mirror;
 pub mod parse;
 pub mod replicas;
 pub mod topology;

@@ -31,6 +31,7 @@ mod keys;
 mod listeners;
 mod loggers;
 mod memory;
+mod mirror;
 mod prices;
 mod quota;
 mod reference;
@@ -67,6 +68,7 @@ pub use keys::{
 pub use listeners::Listener;
 pub use loggers::{LoggerError, Loggers};
 pub use memory::MemoryConfig;
+pub use mirror::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
 pub use reference::reference_markdown;
 pub use sakia_security::config::JAAS_FILE_KEY;
 pub use secrets::{RawProperties, is_sensitive};

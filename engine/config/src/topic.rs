@@ -9,7 +9,7 @@ use sakia_protocol::batch::{Compression, TimestampType};
 use crate::keys::Effect;
 use crate::values::{Value, first_error, invalid, require_key, validate_value};
 use crate::{
-    CleanupPolicy, ConfigError, ConfigKey, TOPIC_KEYS, ThrottledReplicas, TopicCompactionConfig,
+    CleanupPolicy, ConfigError, ConfigKey, MirrorState, TOPIC_KEYS, ThrottledReplicas, TopicCompactionConfig,
     TopicCompressionConfig, find_key,
 };
 
@@ -119,6 +119,10 @@ pub struct TopicConfig {
     pub leader_throttled_replicas: ThrottledReplicas,
     /// `follower.replication.throttled.replicas`.
     pub follower_throttled_replicas: ThrottledReplicas,
+    /// `mirror.state`.
+    pub mirror_state: MirrorState,
+    /// `mirror.source`.
+    pub mirror_source: String,
     /// The broker's `remote.log.storage.system.enable`.
     pub tiered_storage_available: bool,
 }

@@ -40,6 +40,7 @@ const TEMPLATES: &[(&str, &str)] = &[
     template!("records.html"),
     template!("groups.html"),
     template!("group.html"),
+    template!("mirrors.html"),
     template!("reassignments.html"),
     // Cost
     template!("cost.html"),

@@ -98,6 +98,13 @@ impl Backfill {
 
     pub(crate) async fn prepend_segment(&self, batches: Vec<Bytes>, writer: &Rc<LogWriter>) -> Result<(), LogError> {
         let _maintenance = self.store.lock_for_maintenance().await?;
+        for batches in split_into_segments(batches).into_iter().rev() {
+            self.prepend_locked(batches, writer).await?;
+        }
+        Ok(())
+    }
+
+    async fn prepend_locked(&self, batches: Vec<Bytes>, writer: &Rc<LogWriter>) -> Result<(), LogError> {
         let (index, end) = build_index(&batches, self.store.segments().first_base())?;
         // The journal may have entries of a deleted segment with the same base offset and a different length.
         writer.fence_journal().await?;
@@ -131,6 +138,31 @@ impl Backfill {
         self.since_ms.set(None);
         Ok(true)
     }
+}
+
+/// Divides batches among segments, oldest first, so that no segment has more offsets than its index can represent. Only
+/// the fillers of a mirrored log need more than one segment.
+fn split_into_segments(batches: Vec<Bytes>) -> Vec<Vec<Bytes>> {
+    let mut segments = Vec::new();
+    let mut pieces = Vec::new();
+    let mut base = None;
+    for piece in batches {
+        let mut start = 0;
+        let mut position = 0;
+        for step in walk(&piece) {
+            let first = *base.get_or_insert(step.header.base_offset);
+            if step.header.last_offset().get() - first.get() > i64::from(i32::MAX) {
+                pieces.push(piece.slice(start..position));
+                segments.push(std::mem::take(&mut pieces));
+                start = position;
+                base = Some(step.header.base_offset);
+            }
+            position += step.header.len;
+        }
+        pieces.push(piece.slice(start..));
+    }
+    segments.push(pieces);
+    segments
 }
 
 /// Builds the index and computes the length of a segment made of `batches`, which must be contiguous and end at

@@ -20,6 +20,9 @@ pub fn is_resource_exhausted(error: &io::Error) -> bool {
 /// The reason that a leader append was rejected. The log is unchanged.
 #[derive(Debug, Error)]
 pub enum AppendError {
+    /// A mirrored batch does not continue the log. Maps to `OFFSET_OUT_OF_RANGE` (1).
+    #[error("the batch starts at offset {base}, but the log ends at offset {end}")]
+    UnexpectedOffset { base: Offset, end: Offset },
     /// The write buffer is full. Retry after pending writes complete or memory is released.
     #[error("no buffer space for the batch: {0}")]
     Busy(TailFull),

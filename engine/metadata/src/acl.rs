@@ -1,5 +1,6 @@
 //! Access control lists, in the model of Apache Kafka (KIP-11, KIP-290).
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use sakia_protocol::binary::{binary_enum, binary_struct};
@@ -14,7 +15,9 @@ pub const WILDCARD: &str = "*";
 pub type Acls = BTreeSet<AclBinding>;
 
 /// One ACL: it allows or denies an operation on the matching resources to a principal that connects from a host.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+///
+/// ACLs are ordered by their fields, except that address ranges follow all other hosts.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AclBinding {
     pub resource_type: ResourceType,
     /// A name, a prefix or [`WILDCARD`].
@@ -23,14 +26,36 @@ pub struct AclBinding {
     pub pattern_type: PatternType,
     /// A principal in the form `type:name`. `User:*` matches all users.
     pub principal: String,
-    /// An IP address or [`WILDCARD`].
+    /// An IP address, a range such as `10.0.0.0/8`, or [`WILDCARD`].
     pub host: String,
     pub operation: AclOperation,
     /// Whether the operation is allowed or denied.
     pub permission: Permission,
 }
 
+impl Ord for AclBinding {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let pattern = (self.resource_type, &self.resource_name, self.pattern_type, &self.principal);
+        pattern.cmp(&(other.resource_type, &other.resource_name, other.pattern_type, &other.principal)).then_with(
+            || {
+                let access = (self.has_host_range(), &self.host, self.operation, self.permission);
+                access.cmp(&(other.has_host_range(), &other.host, other.operation, other.permission))
+            },
+        )
+    }
+}
+
+impl PartialOrd for AclBinding {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 impl AclBinding {
+    pub fn has_host_range(&self) -> bool {
+        self.host.contains('/')
+    }
+
     /// Returns the total size of the resource name, the principal and the host.
     pub fn name_bytes(&self) -> usize {
         self.resource_name.len() + self.principal.len() + self.host.len()

@@ -612,7 +612,7 @@ async fn read_requests<H: RequestHandler>(
         if !H::IS_CONCURRENT && bytes > BASE_BUFFER_BYTES {
             let api_key = frames.next_api_key().await?;
             let is_produce = api_key == ApiKey::Produce.key();
-            let has_records = is_produce || api_key == ApiKey::Relay.key();
+            let has_records = is_produce || [ApiKey::Relay, ApiKey::MirrorAppend].map(ApiKey::key).contains(&api_key);
             if !has_records && let Err(error) = handler_memory.check_request_size(bytes) {
                 return Err(CloseReason::Rejected(format!("request of {bytes} bytes with API key {api_key}: {error}")));
             }

@@ -33,7 +33,7 @@ pub(crate) const REGULAR_REQUEST_BYTES_MAX: usize = 2 << 20;
 /// Selects the pool from which a request's memory is reserved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestClass {
-    /// Produce requests of regular size. They get half of the budget.
+    /// Produce and MirrorAppend requests of regular size. They get half of the budget.
     Produce,
     /// All other requests of regular size. They get an eighth of the budget, so that replica fetches and heartbeats are
     /// read even while producers wait.
@@ -53,7 +53,7 @@ impl RequestClass {
             Self::Relay
         } else if frame_bytes > REGULAR_REQUEST_BYTES_MAX {
             Self::Large
-        } else if api_key == ApiKey::Produce.key() {
+        } else if api_key == ApiKey::Produce.key() || api_key == ApiKey::MirrorAppend.key() {
             Self::Produce
         } else {
             Self::Other

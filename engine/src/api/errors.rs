@@ -103,6 +103,8 @@ errors! {
     }
     describe_placement { DescribePlacementResponse: error_code; }
     init_producer_id { InitProducerIdResponse: error_code; }
+    mirror_append { MirrorAppendResponse: error_code partitions; MirrorAppendResult: error_code; }
+    mirror_heartbeat { MirrorHeartbeatResponse: error_code partition_error_codes; }
     move_partition { MovePartitionResponse: error_code; }
     join_group { JoinGroupResponse: error_code; }
     leave_group { LeaveGroupResponse: error_code members; MemberResponse: error_code; }

@@ -35,6 +35,7 @@ mod list_config_resources;
 mod list_offsets;
 mod metadata;
 pub mod metrics;
+mod mirror;
 mod offset_for_leader_epoch;
 mod offsets;
 mod partition_entries;
@@ -160,6 +161,8 @@ const UNADVERTISED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::MovePartition, 0, 0),
     (ApiKey::DescribeReplicas, 0, 0),
     (ApiKey::Relay, 0, 0),
+    (ApiKey::MirrorAppend, 0, 0),
+    (ApiKey::MirrorHeartbeat, 0, 0),
 ];
 
 /// The estimated memory for one topic or partition in a response, including its encoding. Decoding reserves memory only
@@ -343,6 +346,8 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::ConsoleEnvelope => console_envelope::start(context, request),
         ApiKey::DescribePlacement => serve(context, request, placement::describe),
         ApiKey::MovePartition => serve(context, request, placement::move_partition),
+        ApiKey::MirrorAppend => serve(context, request, mirror::append),
+        ApiKey::MirrorHeartbeat => serve(context, request, mirror::heartbeat),
         ApiKey::JoinGroup => serve(context, request, groups::handle_join),
         ApiKey::SyncGroup => serve(context, request, groups::handle_sync),
         ApiKey::Heartbeat => serve(context, request, groups::handle_heartbeat),

@@ -31,6 +31,8 @@ use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchRespons
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use sakia_protocol::messages::init_producer_id::InitProducerIdRequest;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
+use sakia_protocol::messages::mirror_append::MirrorAppendRequest;
+use sakia_protocol::messages::mirror_heartbeat::MirrorHeartbeatRequest;
 use sakia_protocol::messages::move_partition::MovePartitionRequest;
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
@@ -236,6 +238,8 @@ fn all_topic_permissions_do_not_grant_what_needs_cluster_action() {
         assert_eq!(produce(&alice, &produce_request(TIER_METADATA_TOPIC, batch())).await, DENIED);
         assert_eq!(call(&alice, &DescribePlacementRequest::default(), 0).await.error_code, denied);
         assert_eq!(call(&alice, &MovePartitionRequest::default(), 0).await.error_code, denied);
+        assert_eq!(call(&alice, &MirrorAppendRequest::default(), 0).await.error_code, denied);
+        assert_eq!(call(&alice, &MirrorHeartbeatRequest::default(), 0).await.error_code, denied);
     });
 }
 

@@ -27,6 +27,7 @@
 //! | `reassignment_faults` | Adds reassignments to scenarios, and checks that they finish. |
 //! | `power_outages` | Cuts the power of all nodes while segments are tiered. |
 //! | `odd_timestamps` | Adds records with odd timestamps, and checks that they expire. |
+//! | `mirror` | Adds a mirrored topic, and compares it with its source. |
 //! | `membership` | Adds, removes and replaces controllers. |
 //! | `unresponsive_brokers` | Hangs a disk or cuts off a leader, and checks that writes resume meanwhile. |
 //! | `zone_loss` | Takes down the bucket of a zone, with or without its broker. |
@@ -107,6 +108,7 @@ mod log_dir_moves;
 mod log_dirs;
 mod membership;
 mod memory;
+mod mirror;
 mod missing_objects;
 mod object_ack;
 mod odd_timestamps;

@@ -31,8 +31,8 @@ use crate::unresponsive_brokers::LastingFault;
 use crate::volumes::VolumeChange;
 use crate::wal_checker::WalChecker;
 use crate::{
-    ack_switches, checks, compaction_checker, corruption, elections, greedy_clients, odd_timestamps, offset_commits,
-    prefix_checker, producer, progress_checker, shard_moves, topic_churn, topic_creator, txn_workload,
+    ack_switches, checks, compaction_checker, corruption, elections, greedy_clients, mirror, odd_timestamps,
+    offset_commits, prefix_checker, producer, progress_checker, shard_moves, topic_churn, topic_creator, txn_workload,
 };
 
 /// Minimum duration of the workload, and the period in which random faults start.
@@ -152,6 +152,8 @@ pub enum Step {
     ChangeVolume(usize, VolumeChange),
     /// Creates this topic, and produces records with odd timestamps to it for the rest of the run.
     WriteOddTimestamps(Topic),
+    /// Creates this topic, and mirrors a log into it.
+    Mirror(Topic),
     ChangeQuorum(QuorumChange),
     /// Heals all faults, keeps the leader of this partition from working, and checks that writes resume meanwhile.
     InjectLasting(usize, LastingFault),
@@ -267,6 +269,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             Step::EndLeader(tp, exit) => run.end_leader(tp, *exit),
             Step::ChangeVolume(number, change) => run.change_volume(*number, *change),
             Step::WriteOddTimestamps(topic) => odd_timestamps::start(&run, topic),
+            Step::Mirror(topic) => mirror::start(&run, topic),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),

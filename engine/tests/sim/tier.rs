@@ -792,6 +792,7 @@ fn copy_lag_delays_the_copy_until_its_size_or_age_is_reached() {
         }
         fixture.cluster.world.run_for(5 * SECOND);
         assert!(fixture.cluster.tiered_objects().is_empty(), "a segment was copied before its lag had passed");
+        assert_eq!(fixture.cluster.metric("kafka_server_brokertopicmetrics_remotecopylagsegments", ""), 0);
         fixture.alter(name, value);
         let copied = fixture.cluster.world.run_until(MINUTE, |_| !fixture.cluster.tiered_objects().is_empty());
         copied.unwrap_or_else(|stalled| panic!("nothing was copied with {name}={value}: {stalled}"));

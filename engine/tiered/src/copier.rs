@@ -55,7 +55,9 @@ pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
     let last_stable = state.partition.replica().last_stable_offset();
     let Some(segment) = state.log().next_closed_segment(from, last_stable) else { return Ok(false) };
     let copied_before = state.copied_end();
-    if !is_due(state, segment).await? {
+    let is_due = is_due(state, segment).await;
+    state.delayed_segment.set(matches!(is_due, Ok(false)).then_some(segment.base));
+    if !is_due? {
         return Ok(false);
     }
     check_contiguous(state, copied_before)?;

@@ -30,6 +30,7 @@ impl TieredPartitions {
             catalog: RefCell::default(),
             has_leader_task: Cell::default(),
             last_orphan_scan: Cell::default(),
+            delayed_segment: Cell::default(),
             gap_free_end: Cell::default(),
             unrepairable_gap: Cell::default(),
             unreadable: Cell::default(),
@@ -76,6 +77,8 @@ pub(crate) struct TieredPartition {
     pub(crate) has_leader_task: Cell<bool>,
     /// The partition's generation and the time at the end of the last scan for orphaned objects.
     pub(crate) last_orphan_scan: Cell<Option<(u64, Instant)>>,
+    /// The base offset of the segment that `remote.copy.lag.*` kept from being copied at the last attempt.
+    pub(crate) delayed_segment: Cell<Option<Offset>>,
     /// A generation, and the offset up to which the log was found to have no gap in it.
     gap_free_end: Cell<Option<(u64, Offset)>>,
     /// A generation, and the first offset of a gap for which a search of the store has found nothing in it.
@@ -210,10 +213,12 @@ impl TieredPartition {
             segments: to_gauge_value(catalog.len()),
             ..RemoteLogStats::default()
         };
-        // There is no copy lag while copying is disabled.
+        // There is no copy lag while copying is disabled, or delayed on purpose.
         if self.partition.config().is_remote_copy_enabled() {
             let mut from = self.first_uncopied_offset();
-            while let Some(closed) = self.log().next_closed_segment(from, self.partition.high_watermark()) {
+            while let Some(closed) = self.log().next_closed_segment(from, self.partition.high_watermark())
+                && Some(closed.base) != self.delayed_segment.get()
+            {
                 stats.copy_lag_bytes += i64::from(closed.bytes);
                 stats.copy_lag_segments += 1;
                 from = closed.next;

@@ -33,24 +33,41 @@ pub(crate) struct KafkaJars {
 impl KafkaJars {
     /// Uses the jars in `dir`. If there are none, Maven first downloads those that the integration tests use.
     pub(crate) fn find_or_download(dir: PathBuf) -> Result<Self, BenchError> {
-        if broker_version(&dir).is_none() {
+        Self::from_pom(dir, "pom.xml", "kafka_2.13-")
+    }
+
+    /// Like [`Self::find_or_download`], for Kafka Connect and MirrorMaker 2, whose jars are in a subdirectory.
+    pub(crate) fn find_or_download_connect(dir: &Path) -> Result<Self, BenchError> {
+        Self::from_pom(dir.join("connect"), "connect-pom.xml", "connect-runtime-")
+    }
+
+    /// `jar_prefix` is what precedes the version in the name of the main jar.
+    fn from_pom(dir: PathBuf, pom: &str, jar_prefix: &str) -> Result<Self, BenchError> {
+        if jar_version(&dir, jar_prefix).is_none() {
             println!("downloading Apache Kafka to {}", dir.display());
-            let pom = repository().join("tools/sakia/tests/java/pom.xml");
+            let pom = repository().join("tools/sakia/tests/java").join(pom);
             let output = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
             let output = format!("-DoutputDirectory={}", output.display());
             output_of(Command::new("mvn").args(["-B", "-q", "dependency:copy-dependencies", &output, "-f"]).arg(pom))?;
         }
-        let version = broker_version(&dir)
-            .ok_or_else(|| BenchError::new(format!("{} does not contain kafka_2.13-*.jar", dir.display())))?;
+        let version = jar_version(&dir, jar_prefix)
+            .ok_or_else(|| BenchError::new(format!("{} does not contain {jar_prefix}*.jar", dir.display())))?;
         Ok(Self { dir, version })
     }
 
     /// Formats the log directory of a node, and returns the command that runs it.
     pub(super) fn prepare_node(&self, properties: &Path) -> Result<Command, BenchError> {
         output_of(self.java().args(["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c"]).arg(properties))?;
-        let mut command = self.java();
-        command.args(JVM_OPTIONS).arg("kafka.Kafka").arg(properties);
+        let mut command = self.server();
+        command.arg("kafka.Kafka").arg(properties);
         Ok(command)
+    }
+
+    /// Like [`Self::java`], with the options of a server.
+    pub(crate) fn server(&self) -> Command {
+        let mut command = self.java();
+        command.args(JVM_OPTIONS);
+        command
     }
 
     /// Returns a `java` command with the jars on its class path.
@@ -62,7 +79,7 @@ impl KafkaJars {
     }
 }
 
-fn broker_version(dir: &Path) -> Option<String> {
+fn jar_version(dir: &Path, prefix: &str) -> Option<String> {
     list_dir(dir)
-        .find_map(|jar| Some(jar.file_name()?.to_str()?.strip_prefix("kafka_2.13-")?.strip_suffix(".jar")?.to_owned()))
+        .find_map(|jar| Some(jar.file_name()?.to_str()?.strip_prefix(prefix)?.strip_suffix(".jar")?.to_owned()))
 }

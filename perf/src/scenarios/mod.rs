@@ -10,6 +10,7 @@ pub(crate) mod cpu_regression;
 pub(crate) mod e2e;
 pub(crate) mod failover;
 pub(crate) mod fairness;
+pub(crate) mod mirror;
 pub(crate) mod offsets;
 pub(crate) mod reads;
 pub(crate) mod security;

@@ -231,6 +231,8 @@ api_keys! {
     20024 DescribeReplicas 0..=0 0
     20025 ConsoleEnvelope 0..=0 0
     20026 Relay 0..=0 0
+    20027 MirrorAppend 0..=0 0
+    20028 MirrorHeartbeat 0..=0 0
     20035 RaftAnnounce 0..=0 0
 }
 

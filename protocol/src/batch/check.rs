@@ -3,7 +3,7 @@
 //! The order of the checks and their error codes follow Kafka (`ProduceRequest.validateRecords`, then `UnifiedLog`,
 //! then `LogValidator`). docs/COMPATIBILITY.md lists the malformed batches that only Sakia rejects.
 //!
-//! A [`CheckedBatch`] is created only by validation, by a [`Conversion`] or by the batch builder. It contains exactly
+//! A [`CheckedBatch`] that validation, a [`Conversion`] or the batch builder has created contains exactly
 //! one batch with a valid CRC and `record_count` well-formed records at offsets `0..record_count`.
 //!
 //! Validation makes one pass for the CRC and one over the records (about 20 ns per record). It neither copies nor

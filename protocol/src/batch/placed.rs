@@ -9,9 +9,12 @@ use bytes::{Bytes, BytesMut};
 
 use super::crc;
 use super::header::{BatchHeader, CRC_START, HEADER_LEN, TimestampType};
+use super::scan::{ScanEnd, StoredBatch, scan};
 use crate::ids::{LeaderEpoch, Offset, OffsetDelta};
 
 /// Exactly one batch with a valid CRC and well-formed records at offsets `0..record_count`.
+///
+/// The exception is a batch from [`Self::split_stored`], whose records another cluster has validated.
 #[derive(Debug, Clone)]
 pub struct CheckedBatch {
     bytes: Bytes,
@@ -27,12 +30,25 @@ pub enum TimestampSource {
     FromRecords,
     /// For `LogAppendTime`: all records get this timestamp, in milliseconds.
     AppendedAt(i64),
+    /// For a mirrored batch: everything that the CRC covers stays as it is.
+    Unchanged,
 }
 
 impl CheckedBatch {
     pub(super) fn new(bytes: Bytes, header: BatchHeader, max_timestamp_ms: i64) -> Self {
         assert_eq!(bytes.len(), header.len, "buffer must contain exactly one batch");
         Self { bytes, header, max_timestamp_ms }
+    }
+
+    /// Removes the first batch from `records`, which come from the log of another cluster. Only its header and its CRC
+    /// are verified. It may be a marker, or have lost records to compaction.
+    ///
+    /// # Errors
+    /// The reason why `records` does not start with a complete and valid batch.
+    pub fn split_stored(records: &mut Bytes) -> Result<Self, ScanEnd> {
+        let mut batches = scan(records);
+        let Some(StoredBatch { header, .. }) = batches.next() else { return Err(batches.finish()) };
+        Ok(Self::new(records.split_to(header.len), header, header.max_timestamp_ms))
     }
 
     /// Returns the batch before it is placed.
@@ -80,15 +96,21 @@ impl CheckedBatch {
     /// Returns the batch as it will be stored, with base offset `base` and leader epoch `epoch`.
     pub fn place(&self, base: Offset, epoch: LeaderEpoch, time: TimestampSource) -> PlacedBatch<'_> {
         let mut header = BatchHeader { base_offset: base, leader_epoch: Some(epoch), ..self.header };
+        let body = &self.bytes[HEADER_LEN..];
+        let original = &self.bytes[CRC_START..HEADER_LEN];
         let (timestamp_type, max_timestamp_ms) = match time {
             TimestampSource::FromRecords => (TimestampType::CreateTime, self.max_timestamp_ms),
             TimestampSource::AppendedAt(now_ms) => (TimestampType::LogAppendTime, now_ms),
+            TimestampSource::Unchanged => {
+                // Encoding would normalize the producer fields of some clients, and thereby change the CRC.
+                let mut header_bytes = header.encode();
+                header_bytes[CRC_START..].copy_from_slice(original);
+                return PlacedBatch { header, header_bytes, body };
+            }
         };
         header.max_timestamp_ms = max_timestamp_ms;
         header.attributes = header.attributes.with_timestamp_type(timestamp_type);
-        let body = &self.bytes[HEADER_LEN..];
         let mut bytes = header.encode();
-        let original = &self.bytes[CRC_START..HEADER_LEN];
         if bytes[CRC_START..] != *original {
             header.crc = update_crc(header.crc, original, &bytes[CRC_START..], body.len());
             bytes = header.encode();

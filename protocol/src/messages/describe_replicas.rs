@@ -162,7 +162,7 @@ impl Encode for TopicReplicas {
 }
 
 /// An element of `TopicReplicas::partitions`.
-#[derive(Clone, PartialEq, Debug, Default)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct ReplicaDescription {
     /// Present in all versions.
     pub partition_index: i32,
@@ -192,10 +192,39 @@ pub struct ReplicaDescription {
     ///
     /// Present in all versions.
     pub is_backfilling: bool,
+    /// The time since this leader's last MirrorHeartbeat, or -1 if it had none.
+    ///
+    /// Present in all versions.
+    pub mirror_report_age_ms: i64,
+    /// Present in all versions.
+    pub mirror_source_end_offset: i64,
+    /// Present in all versions, nullable.
+    pub mirror_error_message: Option<String>,
+}
+
+impl Default for ReplicaDescription {
+    fn default() -> Self {
+        Self {
+            partition_index: 0,
+            shard: 0,
+            is_leader: false,
+            log_start_offset: 0,
+            local_log_start_offset: 0,
+            high_watermark: 0,
+            log_end_offset: 0,
+            local_bytes: 0,
+            tiered_bytes: 0,
+            direct_replication_reason: None,
+            is_backfilling: false,
+            mirror_report_age_ms: -1,
+            mirror_source_end_offset: -1,
+            mirror_error_message: None,
+        }
+    }
 }
 
 impl Decode for ReplicaDescription {
-    const SIZE_MIN: usize = 60;
+    const SIZE_MIN: usize = 77;
 
     fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
         let out = Self {
@@ -210,6 +239,9 @@ impl Decode for ReplicaDescription {
             tiered_bytes: r.i64()?,
             direct_replication_reason: r.nullable_string()?,
             is_backfilling: r.bool()?,
+            mirror_report_age_ms: r.i64()?,
+            mirror_source_end_offset: r.i64()?,
+            mirror_error_message: r.nullable_string()?,
         };
         r.skip_tagged()?;
         Ok(out)
@@ -229,6 +261,9 @@ impl Encode for ReplicaDescription {
         w.i64(self.tiered_bytes);
         w.nullable_string(self.direct_replication_reason.as_deref())?;
         w.bool(self.is_backfilling);
+        w.i64(self.mirror_report_age_ms);
+        w.i64(self.mirror_source_end_offset);
+        w.nullable_string(self.mirror_error_message.as_deref())?;
         w.no_tagged();
         Ok(())
     }

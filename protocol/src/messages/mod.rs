@@ -58,6 +58,8 @@ pub mod list_partition_reassignments;
 pub mod list_transactions;
 pub mod metadata;
 pub mod metadata_stream;
+pub mod mirror_append;
+pub mod mirror_heartbeat;
 pub mod move_partition;
 pub mod offset_commit;
 pub mod offset_delete;
@@ -153,6 +155,8 @@ macro_rules! for_each_api {
             DescribeReplicas describe_replicas 0..=0, 0, DescribeReplicasRequest DescribeReplicasResponse;
             ConsoleEnvelope console_envelope 0..=0, 0, ConsoleEnvelopeRequest ConsoleEnvelopeResponse;
             Relay relay 0..=0, 0, RelayRequest RelayResponse;
+            MirrorAppend mirror_append 0..=0, 0, MirrorAppendRequest MirrorAppendResponse;
+            MirrorHeartbeat mirror_heartbeat 0..=0, 0, MirrorHeartbeatRequest MirrorHeartbeatResponse;
         }
     };
 }

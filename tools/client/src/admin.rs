@@ -20,6 +20,9 @@ use sakia_protocol::messages::describe_log_dirs::{
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, TopicReplicas};
 use sakia_protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
+use sakia_protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+};
 use sakia_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
@@ -32,6 +35,10 @@ pub(crate) const BROKER_TIMEOUT_MS: i32 = 10_000;
 // Kafka's codes for the types of resources.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
+
+// Kafka's codes for the operations on a config.
+const OPERATION_SET: i8 = 0;
+const OPERATION_DELETE: i8 = 1;
 
 /// A topic to create.
 #[derive(Clone, Debug, Default)]
@@ -46,6 +53,23 @@ pub struct NewTopic {
 
 /// An offset for each topic name and partition index.
 pub type PartitionOffsets = BTreeMap<TopicPartition, i64>;
+
+/// What a group has committed for one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CommittedOffset {
+    pub offset: i64,
+    /// The leader epoch of the last consumed record, or -1.
+    pub leader_epoch: i32,
+    pub metadata: String,
+}
+
+impl CommittedOffset {
+    fn new(offset: i64, leader_epoch: i32, metadata: Option<String>) -> Self {
+        Self { offset, leader_epoch, metadata: metadata.unwrap_or_default() }
+    }
+}
+
+pub type CommittedOffsets = BTreeMap<TopicPartition, CommittedOffset>;
 
 /// The number of topics whose configs one request describes.
 const TOPICS_PER_REQUEST: usize = 1_000;
@@ -213,6 +237,12 @@ impl Client {
 
     /// Returns the committed offsets of a group. The connected broker must be the group's coordinator.
     pub fn committed_offsets(&mut self, group: &str) -> Result<PartitionOffsets, ClientError> {
+        let committed = self.committed_offsets_with_metadata(group)?;
+        Ok(committed.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
+    }
+
+    /// Like [`Self::committed_offsets`], with everything that was committed.
+    pub fn committed_offsets_with_metadata(&mut self, group: &str) -> Result<CommittedOffsets, ClientError> {
         // Versions below 8 take one group and later ones take a list. The encoder writes only the field that applies.
         let query = OffsetFetchRequestGroup { group_id: group.to_owned(), ..Default::default() };
         let request = OffsetFetchRequest { group_id: group.to_owned(), groups: vec![query], ..Default::default() };
@@ -223,7 +253,8 @@ impl Client {
         for topic in response.topics {
             for row in topic.partitions {
                 check(row.error_code, &resource, None)?;
-                offsets.insert((topic.name.clone(), row.partition_index), row.committed_offset);
+                let committed = CommittedOffset::new(row.committed_offset, row.committed_leader_epoch, row.metadata);
+                offsets.insert((topic.name.clone(), row.partition_index), committed);
             }
         }
         for group in response.groups {
@@ -231,11 +262,13 @@ impl Client {
             for topic in group.topics {
                 for row in topic.partitions {
                     check(row.error_code, &resource, None)?;
-                    offsets.insert((topic.name.clone(), row.partition_index), row.committed_offset);
+                    let committed =
+                        CommittedOffset::new(row.committed_offset, row.committed_leader_epoch, row.metadata);
+                    offsets.insert((topic.name.clone(), row.partition_index), committed);
                 }
             }
         }
-        offsets.retain(|_, offset| *offset >= 0);
+        offsets.retain(|_, committed| committed.offset >= 0);
         Ok(offsets)
     }
 
@@ -293,6 +326,30 @@ impl Client {
             }
         }
         Ok(configs)
+    }
+
+    /// Sets configs of a topic, and resets those whose value is `None`.
+    pub fn alter_topic_configs(
+        &mut self,
+        topic: &str,
+        changes: &BTreeMap<String, Option<String>>,
+    ) -> Result<(), ClientError> {
+        let configs = changes.iter().map(|(name, value)| AlterableConfig {
+            name: name.clone(),
+            config_operation: if value.is_some() { OPERATION_SET } else { OPERATION_DELETE },
+            value: value.clone(),
+        });
+        let resource = AlterConfigsResource {
+            resource_type: RESOURCE_TOPIC,
+            resource_name: topic.to_owned(),
+            configs: configs.collect(),
+        };
+        for result in
+            self.call(&IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false })?.responses
+        {
+            check(result.error_code, &format!("configs of topic {topic}"), result.error_message.as_deref())?;
+        }
+        Ok(())
     }
 
     /// Returns the offsets, sizes and replication paths of the replicas on this broker. The error codes of the topics

@@ -208,14 +208,24 @@ impl ClusterClient {
     ) -> Result<T, ClientError> {
         self.with_retries(|cluster| {
             let address = cluster.on_any_broker(|client| client.find_coordinator(group))?;
-            let mut broker = cluster.check_out(&address);
-            let result = broker.run(&operation);
-            cluster.check_in(broker);
-            result
+            cluster.on_broker(&address, &operation)
         })
     }
 
-    pub(crate) fn with_retries<T>(
+    /// Runs an operation once, on the broker at `address`.
+    pub fn on_broker<T>(
+        &mut self,
+        address: &BrokerAddress,
+        operation: impl FnOnce(&mut Client) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let mut broker = self.check_out(address);
+        let result = broker.run(operation);
+        self.check_in(broker);
+        result
+    }
+
+    /// Repeats an operation until it succeeds, fails with an error that is not retriable, or the retry timeout ends.
+    pub fn with_retries<T>(
         &mut self,
         operation: impl Fn(&mut Self) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {

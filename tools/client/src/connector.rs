@@ -47,6 +47,11 @@ impl Connector {
         Self { client_id: self.client_id.clone().or_else(|| Some(client_id.into())), ..self.clone() }
     }
 
+    /// Returns a connector that uses `client_id`, whatever the properties have set.
+    pub fn with_client_id(&self, client_id: &str) -> Self {
+        Self { client_id: Some(client_id.into()), ..self.clone() }
+    }
+
     /// Returns a connector whose clients print no message while they wait for a slow response.
     pub fn quiet(&self) -> Self {
         Self { is_quiet: true, ..self.clone() }

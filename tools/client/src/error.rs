@@ -66,7 +66,7 @@ impl ClientError {
     }
 
     /// Returns `true` if the connection on which the error occurred must not be used again.
-    pub(crate) fn is_connection_failure(&self) -> bool {
+    pub fn is_connection_failure(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Request { .. } | Self::Security { .. })
     }
 

@@ -31,7 +31,8 @@ mod tls;
 
 pub use address::BrokerAddress;
 pub use admin::{
-    ElectionResults, ElectionType, NewReassignment, NewTopic, OngoingReassignment, PartitionOffsets, TopicConfigs,
+    CommittedOffset, CommittedOffsets, ElectionResults, ElectionType, NewReassignment, NewTopic, OngoingReassignment,
+    PartitionOffsets, TopicConfigs,
 };
 pub use cluster::{ClusterClient, PartitionResponses, PartitionResults};
 pub use connection::Client;

@@ -17,8 +17,8 @@ use sakia_protocol::messages::offset_delete::{
 
 use crate::admin::{BROKER_TIMEOUT_MS, empty_response};
 use crate::{
-    Client, ClientError, ClusterClient, GroupDescription, Isolation, PartitionOffsets, PartitionResponses,
-    PartitionResults, TopicPartition, check, group_by_topic, partition_name,
+    Client, ClientError, ClusterClient, CommittedOffsets, GroupDescription, Isolation, PartitionOffsets,
+    PartitionResponses, PartitionResults, TopicPartition, check, group_by_topic, partition_name,
 };
 
 impl ClusterClient {
@@ -100,7 +100,23 @@ impl Client {
     /// # Errors
     /// Fails if the group has members, or if any offset is rejected. The other offsets are then committed.
     pub fn commit_offsets(&mut self, group: &str, offsets: &PartitionOffsets) -> Result<(), ClientError> {
-        for topic in self.call_with_topic_names(&commit_request(group, offsets))?.topics {
+        self.commit(&commit_request(group, offsets))
+    }
+
+    /// Like [`Self::commit_offsets`], with leader epochs and metadata.
+    pub fn commit_offsets_with_metadata(&mut self, group: &str, offsets: &CommittedOffsets) -> Result<(), ClientError> {
+        let topics = group_by_topic(offsets, |partition_index, committed| OffsetCommitRequestPartition {
+            partition_index,
+            committed_offset: committed.offset,
+            committed_leader_epoch: committed.leader_epoch,
+            committed_metadata: Some(committed.metadata.clone()),
+        });
+        self.commit(&request_for_topics(group, topics))
+    }
+
+    fn commit(&mut self, request: &OffsetCommitRequest) -> Result<(), ClientError> {
+        let group = &request.group_id;
+        for topic in self.call_with_topic_names(request)?.topics {
             for row in topic.partitions {
                 let resource = format!("offset of group {group} for {}-{}", topic.name, row.partition_index);
                 check_group(row.error_code, &resource)?;
@@ -172,6 +188,13 @@ pub fn commit_request(group: &str, offsets: &PartitionOffsets) -> OffsetCommitRe
         committed_offset: *offset,
         ..Default::default()
     });
+    request_for_topics(group, topics)
+}
+
+fn request_for_topics(
+    group: &str,
+    topics: impl Iterator<Item = (String, Vec<OffsetCommitRequestPartition>)>,
+) -> OffsetCommitRequest {
     let topics = topics.map(|(name, partitions)| OffsetCommitRequestTopic { name, partitions, ..Default::default() });
     OffsetCommitRequest { group_id: group.to_owned(), topics: topics.collect(), ..Default::default() }
 }

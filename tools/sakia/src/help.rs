@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Daily use", &["topic", "group", "cluster", "config", "cost"]),
     ("Run Sakia", &["dev", "server", "bucket"]),
     ("Security", &["user", "acl", "quota", "profile"]),
-    ("Maintenance", &["broker", "tier", "store", "log", "wal"]),
+    ("Maintenance", &["broker", "mirror", "tier", "store", "log", "wal"]),
     ("Performance", &["bench", "selftest", "tune"]),
     ("Reference", &["completion", "settings", "metrics"]),
 ];

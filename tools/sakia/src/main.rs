@@ -1,7 +1,7 @@
 //! The `sakia` binary: the cluster processes (`server`, `bucket`, `dev`) and the admin commands.
 //!
 //! The admin commands speak the Kafka protocol through `sakia-client`, with the arguments and profiles of
-//! `connection`. The crate `sakia-bench` implements `bench`.
+//! `connection`. The crates `sakia-bench` and `sakia-mirror` implement `bench` and `mirror`.
 //!
 //! Every command has `--json` (`output`) and examples in its help. Destructive ones ask first (`prompt`), long ones
 //! show a `progress` bar, and `error` defines the exit codes. The tests of `help` enforce these conventions.
@@ -21,6 +21,7 @@ mod io_driver;
 mod listeners;
 mod log_dump;
 mod logging;
+mod mirror;
 mod output;
 mod pinning;
 mod position;
@@ -79,6 +80,9 @@ enum Command {
     /// Check health, elect leaders, rebalance, and create a support bundle
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Copy topics from another cluster at the same offsets
+    #[command(subcommand)]
+    Mirror(mirror::MirrorCommand),
     /// Decommission a broker
     #[command(subcommand)]
     Broker(rebalance::BrokerCommand),
@@ -183,6 +187,7 @@ fn run(command: Command) -> Result<(), CliError> {
         Command::Group(command) => group::run(command),
         Command::Cluster(command) => cluster::run(command),
         Command::Broker(rebalance::BrokerCommand::Decommission { id, args }) => rebalance::decommission(id, &args),
+        Command::Mirror(command) => mirror::run(&command),
         Command::User(command) => security::user::run(command),
         Command::Acl(command) => security::acl::run(command),
         Command::Quota(command) => security::quota::run(command),

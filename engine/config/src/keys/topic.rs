@@ -10,7 +10,7 @@ use super::{
 };
 use crate::describe::format_double;
 use crate::values::Value;
-use crate::{CleanupPolicy, LocalRetention, ThrottledReplicas};
+use crate::{CleanupPolicy, LocalRetention, MIRROR_SOURCE, MIRROR_STATE, MirrorState, ThrottledReplicas};
 
 /// The supported topic keys. Where a key has a default, it is the name of the broker key that supplies the value.
 pub static TOPIC_KEYS: &[ConfigKey] = &[
@@ -319,7 +319,7 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         },
         "How long after its latest record a closed segment is copied to tiered storage, unless \
          `remote.copy.lag.bytes` is reached first. 0 copies at once, and -1 uses `local.retention.ms`. It has no \
-         effect with `remote.wal.ack=object`.",
+         effect with `remote.wal.ack=object`. **A restore loses the segments that have not been copied.**",
     ),
     key(
         "remote.copy.lag.bytes",
@@ -432,6 +432,26 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         },
         "The replicas that, while they are out of sync, copy records from leaders and from the remote WAL no faster \
          than their broker's `follower.replication.throttled.rate` (KIP-73).",
+    ),
+    key(
+        MIRROR_STATE,
+        ConfigType::OneOf(MirrorState::NAMES),
+        "",
+        Effect::Topic {
+            set: |c, v| c.mirror_state = MirrorState::from_value(Some(v.text())),
+            get: |c| c.mirror_state.name().to_owned(),
+        },
+        "Whether the topic is a read-only copy of one in another cluster. `sakia mirror run` creates topics with \
+         `mirroring`, and `sakia mirror promote` changes that to `promoting` and then to `none`, which is the default. \
+         No other change is allowed.",
+    ),
+    key(
+        MIRROR_SOURCE,
+        ConfigType::String,
+        "",
+        Effect::Topic { set: |c, v| c.mirror_source = v.text().to_owned(), get: |c| c.mirror_source.clone() },
+        "The cluster ID and the topic ID of a mirrored topic's source, separated by a slash. `sakia mirror run` sets \
+         it, and copies from no other topic.",
     ),
 ];
 

@@ -6,6 +6,7 @@ mod brokers;
 mod cost;
 mod group;
 mod groups;
+mod mirrors;
 mod overview;
 mod reassignments;
 mod records;
@@ -28,6 +29,7 @@ pub(crate) const ROUTES: &[Route] = &[
     Route::section("/groups", "Groups", |context| Box::pin(groups::render(context))),
     Route::detail("/group", "/groups", |context| Box::pin(group::render(context))),
     Route::section("/reassignments", "Reassignments", |context| Box::pin(reassignments::render(context))),
+    Route::section("/mirrors", "Mirrors", |context| Box::pin(mirrors::render(context))),
     Route::section("/wal", "Remote WAL", |context| Box::pin(wal::render(context))),
     Route::section("/cost", "Cost", |context| Box::pin(cost::render(context))),
     Route::section("/advice", "Advice", |context| Box::pin(advice::render(context))),

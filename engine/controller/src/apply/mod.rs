@@ -148,7 +148,7 @@ fn begin_incarnation(image: &Image, command: &BeginIncarnation) -> Result<Vec<Ev
     events.push(Event::ProducerIdsAllocated(ProducerIdsAllocated {
         broker: controller,
         broker_epoch: BrokerEpoch::ZERO,
-        first: image.next_producer_id,
+        first: image.future_producer_ids().start,
         count: PRODUCER_ID_BLOCK * i64::from(LOST_EPOCHS_MAX),
     }));
     events.extend(image.partitions().map(|(key, before)| {
@@ -164,7 +164,8 @@ fn begin_incarnation(image: &Image, command: &BeginIncarnation) -> Result<Vec<Ev
 fn allocate_producer_ids(image: &Image, command: &AllocateProducerIds) -> Result<Vec<Event>, CommandError> {
     let &AllocateProducerIds { broker, broker_epoch } = command;
     brokers::require_broker(image, broker, broker_epoch)?;
-    let block = ProducerIdsAllocated { broker, broker_epoch, first: image.next_producer_id, count: PRODUCER_ID_BLOCK };
+    let first = image.future_producer_ids().start;
+    let block = ProducerIdsAllocated { broker, broker_epoch, first, count: PRODUCER_ID_BLOCK };
     Ok(vec![block.into()])
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
-use sakia_config::{BrokerConfig, ConfigDescriber, ConfigEntry, TopicConfig, WalConfig};
+use sakia_config::{BrokerConfig, ConfigDescriber, ConfigEntry, MirrorState, TopicConfig, WalConfig};
 use sakia_io::{maybe_yield, random_u64};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
@@ -189,6 +189,9 @@ fn plan_topic(
     } else {
         manual_assignments(topic)?
     };
+    if effective.mirror_state != MirrorState::None && is_internal(&topic.name) {
+        return Err(invalid_config("an internal topic cannot be mirrored"));
+    }
     if effective.remote_storage_enabled {
         check_tiering_allowed(&topic.name)?;
     }

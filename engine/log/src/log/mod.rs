@@ -431,8 +431,6 @@ impl Log {
         now_ms: i64,
     ) -> Result<LogAppendInfo, AppendError> {
         self.0.health.check_open()?;
-        let leading = self.0.epochs.borrow().leading;
-        assert!(leading.is_none_or(|leading| leading == epoch), "leader must append in the epoch that it began");
         let LogConfig { roll, timestamp_type, .. } = self.config();
         if batch.len() > roll.bytes.into_usize() {
             return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: roll.bytes });
@@ -451,13 +449,45 @@ impl Log {
         }
         let log_append_time_ms = (timestamp_type == TimestampType::LogAppendTime).then_some(now_ms);
         let time = log_append_time_ms.map_or(TimestampSource::FromRecords, TimestampSource::AppendedAt);
+        Ok(LogAppendInfo { log_append_time_ms, ..self.append_at_end(batch, epoch, time, now_ms)? })
+    }
+
+    /// Like [`Self::append_as_leader`], for a batch from another cluster. Only its leader epoch changes. Neither its
+    /// size nor its producer's epoch and sequence number are checked, because the source has accepted it.
+    ///
+    /// # Errors
+    /// [`AppendError::UnexpectedOffset`] unless the batch starts at the log end offset, so a retry appends nothing.
+    pub fn append_mirrored(
+        &self,
+        batch: &CheckedBatch,
+        epoch: LeaderEpoch,
+        now_ms: i64,
+    ) -> Result<LogAppendInfo, AppendError> {
+        self.0.health.check_open()?;
+        let base = batch.header().base_offset;
+        if base != self.log_end_offset() {
+            return Err(AppendError::UnexpectedOffset { base, end: self.log_end_offset() });
+        }
+        self.0.producers.borrow().state.check_transaction_limit(batch.header())?;
+        self.append_at_end(batch, epoch, TimestampSource::Unchanged, now_ms)
+    }
+
+    fn append_at_end(
+        &self,
+        batch: &CheckedBatch,
+        epoch: LeaderEpoch,
+        time: TimestampSource,
+        now_ms: i64,
+    ) -> Result<LogAppendInfo, AppendError> {
+        let leading = self.0.epochs.borrow().leading;
+        assert!(leading.is_none_or(|leading| leading == epoch), "leader must append in the epoch that it began");
         let base = self.log_end_offset();
         let placed = batch.place(base, epoch, time);
         let context = AppendContext { now_ms, now: now(), is_replicated: false };
         let appended = self.append(placed.header(), placed.header_bytes(), placed.body(), context);
         self.0.writer.on_appended();
         appended.map_err(AppendError::Busy)?;
-        Ok(LogAppendInfo { base, next: self.log_end_offset(), log_append_time_ms, kind: AppendKind::New })
+        Ok(LogAppendInfo { base, next: self.log_end_offset(), log_append_time_ms: None, kind: AppendKind::New })
     }
 
     /// Appends replicated batches and returns the new log end offset. The caller must have verified their checksums.
@@ -818,11 +848,12 @@ impl Log {
         self.0.backfill.begin(start).await
     }
 
-    /// Adds `batches` as a new segment before the first one. The caller must have verified their checksums.
+    /// Adds `batches` as a new segment before the first one, or as several if they span more than 2^31 offsets. The
+    /// caller must have verified their checksums.
     ///
     /// # Errors
-    /// [`LogError::Rejected`] if the batches are not contiguous or do not end at the first segment's base offset. The
-    /// log is then unchanged.
+    /// [`LogError::Rejected`] if the batches are not contiguous or do not end at the first segment's base offset.
+    /// That segment is then not added.
     pub async fn prepend_segment(&self, batches: Vec<Bytes>) -> Result<(), LogError> {
         self.0.backfill.prepend_segment(batches, &self.0.writer).await
     }

@@ -27,6 +27,11 @@ pub enum AppendOrigin {
         version: TransactionVersion,
     },
     Marker(TransactionVersion),
+    /// The batch is a copy from another cluster, which has made all of these checks.
+    Mirror {
+        /// The CRC of the batch that precedes this one in its request, if any.
+        previous_crc: Option<u32>,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -64,7 +69,9 @@ impl ProducerStateManager {
                 let marker = TxnMarker::from_batch(batch.bytes()).expect("the batch must be a transaction marker");
                 self.state.check_marker(&marker, version)
             }
-            (AppendOrigin::NonTransactional | AppendOrigin::Transactional { .. }, _) => Ok(()),
+            (AppendOrigin::NonTransactional | AppendOrigin::Transactional { .. } | AppendOrigin::Mirror { .. }, _) => {
+                Ok(())
+            }
         }
     }
 

@@ -237,13 +237,20 @@ impl ProducerState {
             check_sequence(id, sequence, expected)?;
         }
         let is_open = known.is_some_and(|known| known.open_transaction.is_some());
-        match (is_open, batch.attributes.is_transactional()) {
-            (true, false) => Err(ProducerError::InsideTransaction { id }),
-            (false, true) if self.open.len() >= OPEN_TRANSACTIONS_MAX && !batch.attributes.is_control() => {
-                Err(ProducerError::TooManyTransactions)
-            }
-            _ => Ok(SequenceCheck::Append),
+        if is_open && !batch.attributes.is_transactional() {
+            return Err(ProducerError::InsideTransaction { id });
         }
+        self.check_transaction_limit(batch).map(|()| SequenceCheck::Append)
+    }
+
+    /// Checks that a batch does not open one transaction too many.
+    pub(crate) fn check_transaction_limit(&self, batch: &BatchHeader) -> Result<(), ProducerError> {
+        let is_open = |id| self.producer(id).is_some_and(|known| known.open_transaction.is_some());
+        let exceeds_limit = self.open.len() >= OPEN_TRANSACTIONS_MAX
+            && batch.attributes.is_transactional()
+            && !batch.attributes.is_control()
+            && batch.producer.is_some_and(|producer| !is_open(producer.id));
+        if exceeds_limit { Err(ProducerError::TooManyTransactions) } else { Ok(()) }
     }
 
     /// Returns whether the producer has an open transaction in this epoch.

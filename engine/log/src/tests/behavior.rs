@@ -884,6 +884,23 @@ fn backfill_restores_earlier_records_across_restart() {
     assert!(!site.names().iter().any(|name| name.starts_with("older")));
 }
 
+#[test]
+fn backfilled_fillers_are_divided_among_segments() {
+    let site = TestMachine::new(41);
+    let end = offset(5_000_000_000);
+    site.run(async move {
+        let log = open(small_segments(), closed()).await;
+        log.begin_backfill(offset(0)).await.unwrap();
+        log.reset(LogReset { at: end, start: offset(0), epochs: EpochCache::default(), producers: None })
+            .await
+            .unwrap();
+        let fillers = sakia_protocol::mirror::Continuation::without_records(offset(0), end).unwrap().take(10);
+        log.prepend_segment(vec![fillers.clone()]).await.unwrap();
+        assert_eq!((log.segments(), log.needs_backfill()), (4, false));
+        assert_eq!(read_all(&log).await, fillers);
+    });
+}
+
 /// Creates a log that needs backfill and has five segments after the missing records.
 async fn backfilling_log(dir: &str) -> Log {
     let log = open_in(dir.as_ref(), small_segments(), closed()).await;

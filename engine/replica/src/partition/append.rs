@@ -69,6 +69,7 @@ impl From<AppendError> for LeaderAppendError {
                 return producer_error_code(reason).into();
             }
             AppendError::TooLarge { .. } => return ErrorCode::RecordListTooLarge.into(),
+            AppendError::UnexpectedOffset { .. } => ErrorCode::OffsetOutOfRange,
             AppendError::Producer(reason) => producer_error_code(reason),
             AppendError::Log(LogError::Closed) => ErrorCode::NotLeaderOrFollower,
             AppendError::Log(_) => ErrorCode::KafkaStorageError,

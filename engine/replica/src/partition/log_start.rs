@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_config::CleanupPolicy;
+use sakia_config::{CleanupPolicy, MirrorState};
 use sakia_io::{TaskPriority, sleep, spawn, timeout};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
@@ -35,7 +35,9 @@ impl Partition {
         let replica = &self.replica;
         let not_leader = || PartitionError::code(ErrorCode::NotLeaderOrFollower);
         let high_watermark = self.leader().ok_or_else(not_leader)?.state.high_watermark();
-        if replica.config().cleanup_policy == CleanupPolicy::Compact {
+        // The source of a mirrored topic may have had another policy when it deleted its first records.
+        let config = replica.config();
+        if config.cleanup_policy == CleanupPolicy::Compact && config.mirror_state != MirrorState::Mirroring {
             return Err(PartitionError::code(ErrorCode::PolicyViolation));
         }
         let offset = offset.unwrap_or(high_watermark);

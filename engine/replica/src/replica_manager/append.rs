@@ -16,7 +16,7 @@ use std::time::Duration;
 use sakia_io::{TaskPriority, now, should_yield, spawn, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::CheckedBatch;
+use sakia_protocol::batch::{BatchProducer, CheckedBatch};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::transaction::TxnProducer;
 
@@ -37,6 +37,13 @@ struct PendingBatch {
     key: TopicIdPartition,
     batch: CheckedBatch,
     origin: AppendOrigin,
+}
+
+impl PendingBatch {
+    /// Returns the producer that has sent the batch. That of a mirrored batch is a client of another cluster.
+    fn sender(&self) -> Option<BatchProducer> {
+        self.batch.header().producer.filter(|_| !matches!(self.origin, AppendOrigin::Mirror { .. }))
+    }
 }
 
 struct BlockedBatch {
@@ -106,7 +113,8 @@ impl ReplicaManager {
             return Ok(());
         }
         let PendingBatch { produce, index, batch, origin, .. } = pending;
-        if let Some(throttle) = partition.log().throttle_new_producer(batch.header())
+        if pending.sender().is_some()
+            && let Some(throttle) = partition.log().throttle_new_producer(batch.header())
             && partition.is_leader()
         {
             produce.delay_response(throttle.delay);
@@ -121,7 +129,7 @@ impl ReplicaManager {
             }
         }
         let is_in_log = |batch| partition.log().has_sequence(batch);
-        if self.producer_order.may_follow_untracked(pending.key, batch.header().producer, now, is_in_log)
+        if self.producer_order.may_follow_untracked(pending.key, pending.sender(), now, is_in_log)
             && partition.is_leader()
         {
             self.reject(pending, PartitionError::code(ErrorCode::RequestTimedOut));
@@ -202,7 +210,7 @@ impl ReplicaManager {
         if self.producer_order.is_empty() {
             return false;
         }
-        let producer = pending.batch.header().producer;
+        let producer = pending.sender();
         let is_in_log = |batch| partition.log().has_sequence(batch);
         let Some(code) = self.producer_order.check(pending.key, producer, now(), is_in_log) else { return false };
         pending.produce.set_result(pending.index, Err(self.error_with_leader(&pending.key, code)));
@@ -215,7 +223,7 @@ impl ReplicaManager {
     }
 
     fn reject(&self, pending: &PendingBatch, error: PartitionError) {
-        self.producer_order.record_rejection(pending.key, pending.batch.header().producer, error.code, now());
+        self.producer_order.record_rejection(pending.key, pending.sender(), error.code, now());
         pending.produce.set_result(pending.index, Err(error));
     }
 

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_io::yield_to_io;
+use sakia_io::{now, yield_to_io};
 use sakia_log::producers::ProducerEntry;
 use sakia_protocol::ids::{Offset, PartitionIndex, ProducerId, TopicId, TopicIdPartition};
 use sakia_protocol::messages::describe_producers::ProducerState;
@@ -96,6 +96,8 @@ fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription
     let log = partition.log();
     let is_leader = partition.is_leader();
     let to_wire = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let mirror = partition.leader().and_then(|leader| leader.mirror_progress().cloned());
+    let mirror_age = mirror.as_ref().map(|mirror| now() - mirror.received_at);
     ReplicaDescription {
         partition_index: partition.key().partition.get(),
         shard: i32::try_from(shard.index()).unwrap_or(i32::MAX),
@@ -111,6 +113,9 @@ fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription
             .and_then(|leader| leader.direct_replication_reason(partition.replica()))
             .map(|reason| reason.id().to_owned()),
         is_backfilling: log.needs_backfill(),
+        mirror_report_age_ms: mirror_age.map_or(-1, |age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX)),
+        mirror_source_end_offset: Offset::to_wire(mirror.as_ref().and_then(|mirror| mirror.source_end_offset)),
+        mirror_error_message: mirror.and_then(|mirror| mirror.error_message),
     }
 }
 

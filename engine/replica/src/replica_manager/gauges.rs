@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::MirrorState;
 use sakia_io::{Instant, now, wall_clock_ms, yield_to_io};
 use sakia_metadata::image::WAL_RECOVERY_GRACE_PERIOD;
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicId, TopicIdPartition};
@@ -15,11 +16,15 @@ use super::registry::PartitionRegistry;
 use super::{PARTITIONS_PER_YIELD, ReplicaListener};
 use crate::metrics::to_gauge_value;
 use crate::partition::Partition;
+use crate::partition::leader::MirrorProgress;
 use crate::shard::ShardContext;
 use crate::shard::metrics::LeaderStats;
 
 /// How long a coordinator may take to abort a transaction that has timed out, even if it fails over.
 const LATE_TRANSACTION_MARGIN: Duration = Duration::from_secs(30);
+
+/// The largest mirror lag that a shard publishes. A client reports the lag, and the sum of all shards must not overflow.
+const MIRROR_LAG_MAX: i64 = 1 << 50;
 
 /// The oldest open transaction of a leader.
 #[derive(Clone, Copy)]
@@ -41,6 +46,25 @@ impl OpenTransaction {
         let idle_ms = if self.last_timestamp_ms > 0 { now_ms - self.last_timestamp_ms } else { 0 };
         let age = seen_for.max(Duration::from_millis(u64::try_from(idle_ms).unwrap_or(0)));
         seen_for > LATE_TRANSACTION_MARGIN && age > max_timeout + LATE_TRANSACTION_MARGIN
+    }
+}
+
+/// The leader of a partition that is being mirrored.
+#[derive(Clone, Copy)]
+struct MirroredLeader {
+    lag: i64,
+    healthy_until: Option<Instant>,
+}
+
+impl MirroredLeader {
+    fn of(partition: &Partition) -> Option<Self> {
+        let leader = partition.leader().filter(|_| partition.config().mirror_state == MirrorState::Mirroring)?;
+        let progress = leader.mirror_progress();
+        let source_end = progress.and_then(|progress| progress.source_end_offset);
+        Some(Self {
+            lag: source_end.map_or(0, |end| (end.get() - partition.high_watermark().get()).max(0)),
+            healthy_until: progress.and_then(MirrorProgress::healthy_until),
+        })
     }
 }
 
@@ -91,6 +115,7 @@ struct GaugeState {
     /// The lag of each replica that has one.
     lags: BTreeMap<TopicIdPartition, i64>,
     open_transactions: BTreeMap<TopicIdPartition, OpenTransaction>,
+    mirrored: BTreeMap<TopicIdPartition, MirroredLeader>,
     /// Since when each replica that is recovering from the remote WAL has been doing so.
     recovering: BTreeMap<TopicIdPartition, Instant>,
 }
@@ -113,6 +138,7 @@ impl GaugeState {
         self.partitions.remove(&key);
         self.stale.remove(&key);
         self.open_transactions.remove(&key);
+        self.mirrored.remove(&key);
         self.recovering.remove(&key);
         let first = TopicIdPartition { partition: PartitionIndex::new(0), ..key };
         if self.partitions.range(first..).next().is_none_or(|(next, _)| next.topic_id != key.topic_id) {
@@ -151,7 +177,7 @@ impl ShardGauges {
         }
     }
 
-    /// Publishes the largest replica lag, and the number of transactions that should have ended.
+    /// Publishes the lag of replicas and mirrors, and the number of transactions that should have ended.
     pub(super) fn publish_delays(&self) {
         let metrics = &self.context.metrics.replication;
         let shard = self.context.shard_id.index().to_string();
@@ -162,6 +188,11 @@ impl ShardGauges {
         let now_ms = wall_clock_ms();
         let late = state.open_transactions.values().filter(|open| open.is_late(max_timeout, now, now_ms));
         metrics.late_transactions.with(&[&shard]).set(to_gauge_value(late.count()));
+        let mirrored = || state.mirrored.values();
+        let lag = mirrored().fold(0, |sum, leader| leader.lag.saturating_add(sum).min(MIRROR_LAG_MAX));
+        let stalled = mirrored().filter(|leader| leader.healthy_until.is_none_or(|until| until <= now));
+        metrics.mirror_lag.with(&[&shard]).set(lag);
+        metrics.stalled_mirrors.with(&[&shard]).set(to_gauge_value(stalled.count()));
     }
 
     fn publish_partitions_of_topic(&self, keys: &[TopicIdPartition]) {
@@ -197,6 +228,10 @@ impl ShardGauges {
         } else {
             gauges.recovering.remove(&partition.key());
         }
+        match MirroredLeader::of(partition) {
+            Some(leader) => gauges.mirrored.insert(partition.key(), leader),
+            None => gauges.mirrored.remove(&partition.key()),
+        };
         let oldest = partition.log().with_producers(|producers| {
             Some((producers.first_open_transaction()?, producers.oldest_open_producer()?.last_timestamp_ms))
         });

@@ -19,6 +19,7 @@ use sakia_protocol::transaction::VerificationGuard;
 use super::ReplicaQuery;
 use crate::cluster::placement::messages::PartitionWork;
 use crate::partition::FetchWaiter;
+use crate::partition::leader::MirrorProgress;
 use crate::partition::messages::{
     Acks, ConsumerFetchParams, ConsumerReadResult, FollowerFetchResult, OffsetQuery, OffsetQueryResult, PartitionError,
     PartitionRead, ProduceAck, ReplicaFetchParams, ReplicaReadResult,
@@ -34,6 +35,8 @@ pub enum ReplicaMessage {
     VerificationFailed { batch: TxnBatch, code: ErrorCode },
     /// Lists the producers of a partition.
     DescribeProducers { key: TopicIdPartition, reply: OneshotSender<Result<Vec<ProducerState>, ErrorCode>> },
+    /// Reports the state of a mirror to the leader of a partition.
+    MirrorHeartbeat { key: TopicIdPartition, progress: MirrorProgress, reply: OneshotSender<Result<(), ErrorCode>> },
     /// Makes one attempt of a consumer's fetch, without waiting for new records.
     ConsumerFetch(ConsumerFetchRequest),
     /// Makes one attempt of a follower's fetch, and records the follower's progress.

@@ -306,6 +306,14 @@ impl ReplicaManager {
                 let partition = self.logs.partition_or_error(&key);
                 drop(reply.send(partition.map(|partition| describe::describe_producers(&partition))));
             }
+            ReplicaMessage::MirrorHeartbeat { key, progress, reply } => {
+                let result = self.logs.partition_or_error(&key).and_then(|partition| {
+                    let recorded =
+                        partition.with_leader(|leader, replica| leader.on_mirror_heartbeat(replica, progress));
+                    recorded.unwrap_or(Err(ErrorCode::NotLeaderOrFollower))
+                });
+                let _ = reply.send(result);
+            }
             ReplicaMessage::ConsumerFetch(request) => {
                 spawn(TaskPriority::Foreground, self.clone().fetch_for_consumer(request)).detach()
             }

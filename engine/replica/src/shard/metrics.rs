@@ -300,6 +300,11 @@ declare_metrics! {
         pub late_transactions: Gauges =
             summed_over_shards("kafka_server_replicamanager_partitionswithlatetransactionscount")
                 .kafka("kafka.server:type=ReplicaManager,name=PartitionsWithLateTransactionsCount"),
+        /// Offsets that the mirrored partitions which this broker leads are behind their sources, as last reported.
+        pub mirror_lag: Gauges = summed_over_shards("sakia_mirror_lag_offsets"),
+        /// Mirrored leader partitions for which `sakia mirror run` reports an error, or has reported nothing for 30
+        /// seconds. `sakia mirror status` shows the reasons.
+        pub stalled_mirrors: Gauges = summed_over_shards("sakia_mirror_stalled_partitions"),
         /// Replicas whose log has failed, cannot be opened, or has been recovering from the remote WAL for more than 10
         /// seconds.
         pub offline: Gauges = summed_over_shards("kafka_server_replicamanager_offlinereplicacount")

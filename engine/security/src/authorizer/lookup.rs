@@ -1,7 +1,8 @@
 //! Finds the ACLs that match a requester and a resource.
 //!
-//! The ACLs are ordered by resource type, name, pattern type, principal and host. The ACLs of one pattern and
-//! principal are therefore adjacent, and one search finds them, however many other ACLs there are.
+//! The ACLs are ordered by resource type, name, pattern type, principal and host. The ACLs of one pattern, principal
+//! and host are therefore adjacent, and one search finds them, however many other ACLs there are. Only the address
+//! ranges of a pattern and principal are tested one by one.
 
 use std::net::IpAddr;
 
@@ -12,6 +13,9 @@ use super::{OperationSet, Requester};
 
 /// The principal that matches all others.
 const WILDCARD_PRINCIPAL: &str = "User:*";
+
+/// A host that sorts after all addresses and before all valid ranges.
+const FIRST_RANGE: &str = "/";
 
 /// The combined effect of the patterns that match a resource.
 #[derive(Default)]
@@ -28,7 +32,7 @@ pub(super) struct AclLookup<'a> {
     principal: &'a str,
     address: IpAddr,
     host: String,
-    /// The search key. Its host, operation and permission are the lowest ones.
+    /// The search key. Its operation and permission are the lowest ones.
     probe: AclBinding,
 }
 
@@ -117,6 +121,12 @@ impl<'a> AclLookup<'a> {
         for principal in [self.principal, WILDCARD_PRINCIPAL] {
             principal.clone_into(&mut self.probe.principal);
             let has_principal = |acl: &&AclBinding| has_pattern(acl) && acl.principal == principal;
+            for host in [self.host.as_str(), WILDCARD] {
+                host.clone_into(&mut self.probe.host);
+                let found = self.acls.range(&self.probe..).take_while(|acl| has_principal(acl) && acl.host == host);
+                found.for_each(|acl| matches.add(acl));
+            }
+            FIRST_RANGE.clone_into(&mut self.probe.host);
             for acl in self.acls.range(&self.probe..).take_while(has_principal) {
                 if self.matches_host(&acl.host) {
                     matches.add(acl);
@@ -137,6 +147,7 @@ impl<'a> AclLookup<'a> {
         name.clone_into(&mut self.probe.resource_name);
         self.probe.pattern_type = pattern_type;
         self.probe.principal.clear();
+        self.probe.host.clear();
     }
 }
 

@@ -18,6 +18,8 @@ use sakia_protocol::messages::describe_user_scram_credentials::{
     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse, DescribeUserScramCredentialsResult,
 };
 use sakia_protocol::messages::list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
+use sakia_protocol::messages::mirror_append::{MirrorAppendRequest, MirrorAppendResponse};
+use sakia_protocol::messages::mirror_heartbeat::{MirrorHeartbeatRequest, MirrorHeartbeatResponse};
 use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
 use sakia_protocol::messages::relay::{RelayRequest, RelayResponse};
 
@@ -47,6 +49,9 @@ cluster_rules! {
     DescribeMetricsRequest, DescribeMetricsResponse: Describe;
     DescribePlacementRequest, DescribePlacementResponse: ClusterAction;
     ListConfigResourcesRequest, ListConfigResourcesResponse: DescribeConfigs;
+    // Write on the topic would not do, because its producers have that. Alter also allows ACLs and markers.
+    MirrorAppendRequest, MirrorAppendResponse: Alter;
+    MirrorHeartbeatRequest, MirrorHeartbeatResponse: Alter;
     // The sender acts as any client that it names. Each request inside is authorized again, for that client.
     RelayRequest, RelayResponse: ClusterAction;
 }

@@ -28,17 +28,23 @@ use super::{AdminChange, DeniedEntries, Rule, RuleContext, denial_code, describe
 use crate::api::offsets::{GROUP_ERROR_VERSION, GROUPS_VERSION, TOPIC_IDS_VERSION, fetch_error};
 use crate::api::txn_offset_commit::TXN_TOPIC_IDS_VERSION;
 
-/// Checks a topic of an OffsetCommit or OffsetFetch request.
+/// Checks a topic of an OffsetFetch request. An unknown ID passes, because the handler rejects it.
 fn authorize_topic(access: &RuleContext<'_>, operation: AclOperation, name: &str, id: &TopicId) -> bool {
     if access.version < TOPIC_IDS_VERSION {
         return access.authorize(operation, Topic, name);
     }
-    authorize_topic_id(access, operation, id)
+    access.image.topic(id).is_none_or(|topic| access.authorize(operation, Topic, &topic.name))
 }
 
-/// Checks a topic that is identified by its ID. An unknown ID passes, because the handler rejects it.
-fn authorize_topic_id(access: &RuleContext<'_>, operation: AclOperation, id: &TopicId) -> bool {
-    access.image.topic(id).is_none_or(|topic| access.authorize(operation, Topic, &topic.name))
+/// Checks a topic of a commit. An unknown ID does not pass, because the handler may have newer metadata that knows it.
+fn authorize_commit(access: &RuleContext<'_>, by_id: bool, name: &str, id: &TopicId) -> bool {
+    let name = if by_id { access.image.topic(id).map(|topic| topic.name.as_str()) } else { Some(name) };
+    name.is_some_and(|name| access.authorize(Read, Topic, name))
+}
+
+/// Returns the error of a topic that [`authorize_commit`] has not let pass.
+fn commit_denial_code(access: &RuleContext<'_>, by_id: bool, id: &TopicId) -> i16 {
+    if by_id && access.image.topic(id).is_none() { ErrorCode::UnknownTopicId.code() } else { denial_code(Topic) }
 }
 
 impl Rule for OffsetCommitRequest {
@@ -48,16 +54,17 @@ impl Rule for OffsetCommitRequest {
         if !access.authorize(Read, Group, &self.group_id) {
             return Err(commit_error_response(self, ErrorCode::GroupAuthorizationFailed));
         }
+        let by_id = access.version >= TOPIC_IDS_VERSION;
         let to_error = |topic: OffsetCommitRequestTopic| {
             let partitions = topic.partitions.iter().map(|entry| OffsetCommitResponsePartition {
                 partition_index: entry.partition_index,
-                error_code: denial_code(Topic),
+                error_code: commit_denial_code(access, by_id, &topic.topic_id),
             });
             OffsetCommitResponseTopic { partitions: partitions.collect(), name: topic.name, topic_id: topic.topic_id }
         };
         Ok(DeniedEntries::take(
             &mut self.topics,
-            |topic| authorize_topic(access, Read, &topic.name, &topic.topic_id),
+            |topic| authorize_commit(access, by_id, &topic.name, &topic.topic_id),
             to_error,
         ))
     }
@@ -86,16 +93,14 @@ impl Rule for TxnOffsetCommitRequest {
             let topics = self.topics.drain(..).map(|topic| to_error(topic, error_code)).collect();
             return Err(TxnOffsetCommitResponse { throttle_time_ms: 0, topics });
         }
+        let by_id = access.version >= TXN_TOPIC_IDS_VERSION;
         Ok(DeniedEntries::take(
             &mut self.topics,
+            |topic| authorize_commit(access, by_id, &topic.name, &topic.topic_id),
             |topic| {
-                if access.version >= TXN_TOPIC_IDS_VERSION {
-                    authorize_topic_id(access, Read, &topic.topic_id)
-                } else {
-                    access.authorize(Read, Topic, &topic.name)
-                }
+                let error_code = commit_denial_code(access, by_id, &topic.topic_id);
+                to_error(topic, error_code)
             },
-            |topic| to_error(topic, denial_code(Topic)),
         ))
     }
 

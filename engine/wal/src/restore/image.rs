@@ -49,7 +49,7 @@ impl ImageBuilder {
         image.scram_credentials.clone_from(&backup.scram_credentials);
         image.has_had_scram_users = backup.has_had_scram_users;
         image.client_quotas.clone_from(&backup.client_quotas);
-        image.next_producer_id = backup.next_producer_id + PRODUCER_ID_BLOCK * i64::from(LOST_EPOCHS_MAX);
+        image.next_producer_id = backup.future_producer_ids().start + PRODUCER_ID_BLOCK * i64::from(LOST_EPOCHS_MAX);
         // A broker with a mistyped URL must not claim another location.
         image.stores.clone_from(&backup.stores);
         image.features.clone_from(&backup.features);

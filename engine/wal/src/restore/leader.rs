@@ -7,10 +7,12 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::MirrorState;
 use sakia_io::{Backoff, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms};
 use sakia_log::{AppendOrigin, LogError, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
@@ -192,12 +194,17 @@ impl RestoredLeaders {
         is_inherited && stores.is_first_owned()
     }
 
+    /// Returns a range with all producer IDs that the restored cluster has issued. Copied ones can be above it.
+    fn own_producer_ids(&self, restore: &RestorePoint) -> Range<i64> {
+        restore.first_producer_id..self.replicas.with_image(|image| image.future_producer_ids().end)
+    }
+
     /// Appends abort markers until no transaction of the lost cluster is open, or the leadership ends.
     async fn abort_transactions(self: Rc<Self>, partition: Rc<Partition>, epoch: LeaderEpoch, restore: RestorePoint) {
         let key = partition.key();
         let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
         loop {
-            let markers = abort_markers(&partition, &restore);
+            let markers = abort_markers(&partition, &self.own_producer_ids(&restore));
             if markers.is_empty() || !partition.is_leader_in(epoch) {
                 break;
             }
@@ -247,7 +254,8 @@ impl ReplicaListener for RestoredLeaders {
     fn on_become_leader(self: Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
         let Some(restore) = self.restore_point() else { return };
         self.seeded.borrow_mut().remove(&partition.key());
-        if !abort_markers(partition, &restore).is_empty() && self.aborting.borrow_mut().insert((partition.key(), epoch))
+        if !abort_markers(partition, &self.own_producer_ids(&restore)).is_empty()
+            && self.aborting.borrow_mut().insert((partition.key(), epoch))
         {
             spawn(TaskPriority::Foreground, self.abort_transactions(partition.clone(), epoch, restore)).detach();
         }
@@ -259,14 +267,15 @@ impl ReplicaListener for RestoredLeaders {
 }
 
 /// Returns an abort marker for each open transaction whose coordinator state was lost.
-fn abort_markers(partition: &Partition, restore: &RestorePoint) -> Vec<TxnMarker> {
+fn abort_markers(partition: &Partition, own_ids: &Range<i64>) -> Vec<TxnMarker> {
     partition.log().with_producers(|producers| {
-        if producers.first_open_transaction().is_none() {
+        // The source of a mirrored topic ends its transactions.
+        if producers.first_open_transaction().is_none() || partition.config().mirror_state == MirrorState::Mirroring {
             return Vec::new();
         }
         let orphaned = producers
             .iter()
-            .filter(|(id, producer)| id.get() < restore.first_producer_id && producer.open_transaction.is_some());
+            .filter(|(id, producer)| !own_ids.contains(&id.get()) && producer.open_transaction.is_some());
         let markers = orphaned.map(|(id, producer)| TxnMarker {
             producer: TxnProducer { id, epoch: producer.epoch },
             result: TxnResult::Abort,

@@ -13,7 +13,7 @@
 pub(crate) mod profile;
 mod profile_store;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use clap::Args;
@@ -164,6 +164,24 @@ impl ClientArgs {
         }
         Ok(overrides)
     }
+}
+
+/// Selects a second cluster from nothing but these arguments. The result has no addresses if they name none.
+pub(crate) fn explicit_bootstrap(
+    servers: &[BrokerAddress],
+    file: Option<&Path>,
+    profile: Option<&str>,
+) -> Result<Bootstrap, CliError> {
+    let args = ClientArgs {
+        bootstrap_server: servers.to_vec(),
+        command_config: file.map(Path::to_owned),
+        profile: profile.map(str::to_owned),
+        command_property: Vec::new(),
+    };
+    let file = args.explicit_file(&ProfileStore::from_environment())?.unwrap_or_default();
+    let properties = properties::resolve_placeholders(merge(file, args.overrides()?))?;
+    let addresses = addresses(properties.get(BOOTSTRAP_SERVERS).map_or("", String::as_str))?;
+    Ok(Bootstrap { addresses, connector: Connector::from_properties(&properties)? })
 }
 
 impl ClusterSelection for ClientArgs {

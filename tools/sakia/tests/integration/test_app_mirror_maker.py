@@ -1,4 +1,4 @@
-"""MirrorMaker 2 migrates topics and group offsets from Apache Kafka to Sakia, as docs/MIGRATING.md describes."""
+"""MirrorMaker 2 migrates topics and group offsets in both directions, with the config in docs/MIGRATING.md."""
 
 import re
 
@@ -26,9 +26,9 @@ def documented_config():
     return dict(re.findall(r"^([^#\s]+) = (.*)$", block, re.MULTILINE))
 
 
-def fill_source(address):
+def fill_source(address, own_config):
     admin = AdminClient({"bootstrap.servers": address})
-    topics = [NewTopic(name, PARTITIONS, 1, config=config) for name, config in TOPICS.items()]
+    topics = [NewTopic(name, PARTITIONS, 1, config=config | own_config) for name, config in TOPICS.items()]
     for created in admin.create_topics(topics).values():
         created.result(60)
     producer = Producer({"bootstrap.servers": address, "enable.idempotence": True})
@@ -52,20 +52,25 @@ def read(address, group, topics, count):
     return sorted(records, key=lambda record: record[:2])
 
 
-@pytest.mark.parametrize("exactly_once", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_topics_and_group_offsets_are_migrated(sandbox, exactly_once):
-    cluster, kafka = sandbox.dev_cluster(), KafkaBroker(sandbox)
-    fill_source(kafka.address)
-    config = {key: "2" if key.endswith("replication.factor") else value for key, value in documented_config().items()}
-    config |= {"kafka.bootstrap.servers": kafka.address, "sakia.bootstrap.servers": cluster.bootstrap}
-    config |= {f"kafka.{kind}.storage.replication.factor": 1 for kind in ("config", "offset", "status")}
-    config["sakia.plugin.discovery"] = "service_load"
+@pytest.mark.parametrize(
+    ("is_way_back", "exactly_once"),
+    [(False, False), *(pytest.param(is_way_back, True, marks=pytest.mark.full) for is_way_back in (False, True))],
+)
+def test_topics_and_group_offsets_are_migrated(sandbox, is_way_back, exactly_once):
+    sakia, kafka = sandbox.dev_cluster().bootstrap, KafkaBroker(sandbox).address
+    source, target = (sakia, kafka) if is_way_back else (kafka, sakia)
+    fill_source(source, {"remote.wal.storage.enable": "true"} if is_way_back else {})
+    replicas = 1 if is_way_back else 2
+    config = {key: replicas if key.endswith("replication.factor") else it for key, it in documented_config().items()}
+    config |= {"source.bootstrap.servers": source, "target.bootstrap.servers": target}
+    config |= {f"source.{kind}.storage.replication.factor": 1 for kind in ("config", "offset", "status")}
+    config["target.plugin.discovery"] = "service_load"
     if exactly_once:
-        config |= {"sakia.exactly.once.source.support": "enabled", "dedicated.mode.enable.internal.rest": "true"}
+        config |= {"target.exactly.once.source.support": "enabled", "dedicated.mode.enable.internal.rest": "true"}
         config["listeners"] = f"http://127.0.0.1:{sandbox.reserve_ports()}"
     properties = sandbox.write_properties("mirror-maker", config)
-    mirror = spawn_connect(sandbox, "org.apache.kafka.connect.mirror.MirrorMaker", properties, "--clusters", "sakia")
-    admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
+    mirror = spawn_connect(sandbox, "org.apache.kafka.connect.mirror.MirrorMaker", properties, "--clusters", "target")
+    admin = AdminClient({"bootstrap.servers": target})
 
     def has_group_offsets():
         mirror.assert_running()
@@ -74,14 +79,14 @@ def test_topics_and_group_offsets_are_migrated(sandbox, exactly_once):
 
     wait_for("the group's offsets to be translated", has_group_offsets, PROGRESS_TIMEOUT, KafkaException)
     total = len(TOPICS) * PARTITIONS * RECORDS
-    assert read(cluster.bootstrap, "all", TOPICS, total) == read(kafka.address, "all", TOPICS, total)
+    assert read(target, "all", TOPICS, total) == read(source, "all", TOPICS, total)
     for topic, expected in TOPICS.items():
         (described,) = admin.describe_configs([ConfigResource("topic", topic)]).values()
         assert {key: described.result(30)[key].value for key in expected} == expected
 
-    # The group continues with the first record that is produced to Sakia.
-    producer = Producer({"bootstrap.servers": cluster.bootstrap})
+    # The group continues with the first record that is produced to the target.
+    producer = Producer({"bootstrap.servers": target})
     for partition in range(PARTITIONS):
         producer.produce("orders", "new", partition=partition)
     assert producer.flush(60) == 0
-    assert [record[3] for record in read(cluster.bootstrap, "billing", ["orders"], PARTITIONS)] == [b"new"] * PARTITIONS
+    assert [record[3] for record in read(target, "billing", ["orders"], PARTITIONS)] == [b"new"] * PARTITIONS

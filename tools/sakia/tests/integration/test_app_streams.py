@@ -3,6 +3,7 @@
 import collections
 import itertools
 import random
+import signal
 import threading
 import time
 
@@ -12,6 +13,9 @@ from confluent_kafka import Producer, TopicPartition
 from support.cluster import BROKERS
 from support.confluent import open_consumer, poll_until
 from support.java_tools import JAVA_DIR, spawn_java
+from support.kafka_broker import KafkaBroker
+from support.mirror import promote, start_mirror
+from support.protocol.client import Connection
 from support.scale import scaled
 from support.wait import wait_for
 
@@ -41,12 +45,19 @@ STREAMS_CONFIG = {
 class CountChecker:
     """Produces lines, and checks that the committed counts of each key are exactly 1, 2, 3 and so on."""
 
-    def __init__(self, cluster, consumer, seed):
-        self.producer = Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True, "log_level": 0})
-        self.consumer = consumer
-        self.random = random.Random(seed)
-        self.expected, self.seen = collections.Counter(), collections.Counter()
+    def __init__(self, sandbox, bootstrap):
+        self.sandbox = sandbox
+        self.connect(bootstrap)
+        self.random = random.Random(sandbox.seed)
+        self.expected = collections.Counter()
         self.start_ms = int(time.time() * 1000) - 10 * WINDOW_MS
+
+    def connect(self, bootstrap):
+        """Connects to a cluster, and reads its output from the start."""
+        self.producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True, "log_level": 0})
+        self.consumer = self.sandbox.enter(open_consumer(bootstrap, "checker", {"isolation.level": "read_committed"}))
+        self.consumer.assign([TopicPartition(topic, n, 0) for topic in OUTPUT_TOPICS for n in range(PARTITIONS)])
+        self.seen = collections.Counter()
 
     def produce_line(self):
         words = self.random.choices(WORDS, k=5)
@@ -84,6 +95,14 @@ def first_offset(cluster, topic):
         return next(poll_until(consumer, lambda: False, 30)).offset()
 
 
+def start_application(sandbox, bootstrap, state_dir, config=None):
+    config = {**STREAMS_CONFIG, "bootstrap.servers": bootstrap, "state.dir": sandbox.path / state_dir, **(config or {})}
+    args = [f"{key}={value}" for key, value in config.items()]
+    # RocksDB unpacks its library, and a killed JVM does not delete it.
+    variables = {"ROCKSDB_SHAREDLIB_DIR": str(sandbox.path)}
+    return spawn_java(sandbox, JAVA_DIR / "StreamsCounts.java", *args, variables=variables)
+
+
 def test_counts_are_exact_across_crashes_and_state_is_restored(sandbox):
     cluster = sandbox.dev_cluster({"log.cleaner.backoff.ms": 500})
     for topic in ["lines", *OUTPUT_TOPICS]:
@@ -91,17 +110,10 @@ def test_counts_are_exact_across_crashes_and_state_is_restored(sandbox):
     instances = itertools.count()
 
     def start_without_state():
-        name = f"streams-{next(instances)}"
-        config = {**STREAMS_CONFIG, "bootstrap.servers": cluster.bootstrap, "state.dir": sandbox.path / name}
-        args = [f"{key}={value}" for key, value in config.items()]
-        # RocksDB unpacks its library, and a killed JVM does not delete it.
-        variables = {"ROCKSDB_SHAREDLIB_DIR": str(sandbox.path)}
-        return spawn_java(sandbox, JAVA_DIR / "StreamsCounts.java", *args, variables=variables)
+        return start_application(sandbox, cluster.bootstrap, f"streams-{next(instances)}")
 
     application = start_without_state()
-    consumer = sandbox.enter(open_consumer(cluster.bootstrap, "checker", {"isolation.level": "read_committed"}))
-    consumer.assign([TopicPartition(topic, n, 0) for topic in OUTPUT_TOPICS for n in range(PARTITIONS)])
-    checker = CountChecker(cluster, consumer, sandbox.seed)
+    checker = CountChecker(sandbox, cluster.bootstrap)
     checker.produce_line()
     checker.wait_for_progress(application)
 
@@ -126,3 +138,36 @@ def test_counts_are_exact_across_crashes_and_state_is_restored(sandbox):
     assert checker.producer.flush(60) == 0
     checker.wait_for_progress(application)
     assert checker.seen == checker.expected
+
+
+@pytest.mark.full
+def test_application_moves_from_apache_kafka_with_its_state_dir(sandbox):
+    source, cluster = KafkaBroker(sandbox, {"log.cleaner.backoff.ms": 500}).address, sandbox.dev_cluster()
+    with Connection(source) as client:
+        for topic in ["lines", *OUTPUT_TOPICS]:
+            client.create_topic_and_wait(topic, [[1]] * PARTITIONS)
+    start_mirror(sandbox, source, cluster)
+    checker = CountChecker(sandbox, source)
+
+    def produce_lines():
+        for _ in range(200):
+            checker.produce_line()
+            time.sleep(0.01)
+        assert checker.producer.flush(60) == 0
+
+    application = start_application(sandbox, source, "state", {"replication.factor": 1})
+    for _ in range(2):
+        produce_lines()
+        checker.wait_for_progress(application)
+    # The application stops with input that it has not processed.
+    application.stop(signal.SIGTERM, 60)
+    produce_lines()
+    assert "counts" in promote(cluster, source, "--all")["groups"]
+
+    checker.connect(cluster.bootstrap)
+    application = start_application(sandbox, cluster.bootstrap, "state", {"replication.factor": 1})
+    produce_lines()
+    checker.wait_for_progress(application)
+    assert checker.seen == checker.expected
+    # The local state was still valid, so at most the markers at the end of the changelog were fetched.
+    assert cluster.topic_metric("bytesout_total", CHANGELOG) < 1000 < cluster.topic_metric("bytesin_total", CHANGELOG)

@@ -40,6 +40,7 @@ public final class StreamsCounts {
                 Runtime.getRuntime().halt(1);
             }
         });
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> streams.close(Duration.ofSeconds(30))));
         streams.start();
     }
 }

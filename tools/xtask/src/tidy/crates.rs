@@ -37,9 +37,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-fuzz", &[]),
     ("sakia-client", &["sakia-network"]),
     ("sakia-bench", &["sakia-admin", "sakia-client", "sakia-store"]),
+    ("sakia-mirror", &["sakia-admin", "sakia-client"]),
     ("sakia-benches", &["sakia-engine"]),
     ("sakia-bucket", &["sakia-store"]),
-    ("sakia", &["sakia-bench", "sakia-bucket", "sakia-engine"]),
+    ("sakia", &["sakia-bench", "sakia-bucket", "sakia-engine", "sakia-mirror"]),
     ("sakia-perf", &["sakia-bench", "sakia-bucket", "sakia-codegen"]),
     ("xtask", &[]),
 ];

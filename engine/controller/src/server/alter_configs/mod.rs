@@ -9,7 +9,8 @@ mod nodes;
 use std::collections::BTreeMap;
 
 use sakia_config::{
-    BROKER_KEYS, BrokerConfig, DynamicScope, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key, is_sensitive,
+    BROKER_KEYS, BrokerConfig, DynamicScope, MIRROR_STATE, MirrorState, ResourceType, TOPIC_KEYS, TopicConfig,
+    ValueType, find_key, is_sensitive,
 };
 use sakia_io::maybe_yield;
 use sakia_metadata::Image;
@@ -312,6 +313,15 @@ fn check_transition(
     topic: &TopicImage,
     config: &TopicConfig,
 ) -> Result<(), ApiError> {
+    let mirror_state = MirrorState::from_value(topic.configs.get(MIRROR_STATE).map(String::as_str));
+    if !mirror_state.can_change_to(config.mirror_state) {
+        return Err(invalid_config(format!(
+            "{MIRROR_STATE} cannot change from {} to {}; only a new topic can be mirrored, and only `sakia mirror \
+             promote` ends that",
+            mirror_state.name(),
+            config.mirror_state.name()
+        )));
+    }
     if config.remote_storage_enabled && !topic.is_tiered() {
         check_tiering_allowed(&topic.name)?;
     }

@@ -1,9 +1,9 @@
 //! The leader role: the state of one leadership, and its write path.
 //!
 //! [`LeaderState`] decides about the ISR and the high watermark without I/O. [`Leader`] feeds it, and applies its
-//! decisions to the [`LocalReplica`]. The leader's methods continue in three files: `upload` hands records to the
-//! remote WAL, `object_ack` does so when the bucket acknowledges them, and `replica_fetch` serves followers. Each other
-//! file has one of its parts.
+//! decisions to the [`LocalReplica`]. The leader's methods continue in four files: `upload` hands records to the
+//! remote WAL, `object_ack` does so when the bucket acknowledges them, `replica_fetch` serves followers, and `mirror`
+//! has the rules for mirrored topics. Each other file has one of its parts.
 //!
 //! # Invariants
 //! - The leader's generation is that of its replica. The role ends before another generation begins.
@@ -12,6 +12,7 @@
 
 mod direct_replication;
 mod isr;
+mod mirror;
 mod new_replicas;
 pub mod object_ack;
 mod replica_fetch;
@@ -21,11 +22,13 @@ pub mod upload;
 mod wal_deliveries;
 
 pub use isr::ProposalOutcome;
+pub use mirror::MirrorProgress;
 pub use new_replicas::FillRead;
 pub(super) use new_replicas::is_new_replica;
 pub(super) use replica_fetch::{PlannedFetch, Rejection, UNSETTLED_READ_INTERVAL};
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use sakia_io::now;
@@ -47,6 +50,7 @@ use super::{Backpressure, LeaderAppendError, LocalReplica, clock};
 use crate::shard::ShardContext;
 use direct_replication::DirectReplication;
 use isr::{IsrProposer, broker_ids, isr_members};
+use mirror::Admission;
 use new_replicas::ReplicaFills;
 use object_ack::{WalEpochProgress, ack_rule};
 use throttle::has_throttled_replica;
@@ -81,6 +85,10 @@ pub struct Leader {
     read_replicas: ReadReplicaTracker,
     /// The consumers that were redirected to another replica (KIP-392).
     pub(super) redirects: RedirectTracker,
+
+    mirror: Option<Box<MirrorProgress>>,
+    /// The CRC of the last mirrored batch that this leader has appended.
+    last_mirrored_crc: Option<u32>,
 }
 
 /// A leader's replica counts, for metrics.
@@ -135,6 +143,8 @@ impl Leader {
             has_throttled_replica: has_throttled_replica(replica, record),
             read_replicas: ReadReplicaTracker::default(),
             redirects: RedirectTracker::default(),
+            mirror: None,
+            last_mirrored_crc: None,
         };
         leader.fills.update(record);
         leader.transfers.update(record, leader.is_stream_replaced(replica));
@@ -215,6 +225,10 @@ impl Leader {
         acks: Acks,
         now_ms: i64,
     ) -> Result<ProduceAck, LeaderAppendError> {
+        if mirror::admit(replica.config().mirror_state, origin)? == Admission::Discard {
+            let committed = replica.high_watermark();
+            return Ok(self.ack(replica, committed..committed, None));
+        }
         self.check_append(acks, &replica.context)?;
         if replica.is_out_of_disk_space() {
             let message = "The log directory is full. Writes resume when space is available.";
@@ -225,18 +239,26 @@ impl Leader {
         if !is_unverified || replica.context.metadata.broker_config().current().transactions.verification_enabled {
             replica.log.check_origin(batch, origin, self.epoch()).map_err(AppendError::Producer)?;
         }
-        let appended = replica.log.append_as_leader(batch, self.epoch(), now_ms)?;
+        let appended = if let AppendOrigin::Mirror { previous_crc } = origin {
+            self.append_mirrored(replica, batch, previous_crc, now_ms)?
+        } else {
+            replica.log.append_as_leader(batch, self.epoch(), now_ms)?
+        };
         replica.metrics.bytes_in.add(u64::from_usize(batch.len()));
         replica.add_work(batch.len());
         replica.metrics.messages_in.add(u64::from(batch.header().record_count));
         self.schedule_upload(replica);
-        Ok(ProduceAck {
-            base_offset: appended.base,
-            end_offset: appended.next,
-            log_append_time_ms: appended.log_append_time_ms,
+        Ok(self.ack(replica, appended.base..appended.next, appended.log_append_time_ms))
+    }
+
+    fn ack(&self, replica: &LocalReplica, offsets: Range<Offset>, log_append_time_ms: Option<i64>) -> ProduceAck {
+        ProduceAck {
+            base_offset: offsets.start,
+            end_offset: offsets.end,
+            log_append_time_ms,
             log_start_offset: replica.log.log_start_offset(),
             path: self.replication_path(replica),
-        })
+        }
     }
 
     /// Checks whether the leader may append a batch now.

@@ -88,6 +88,9 @@ class KafkaCluster:
         for node, process in self._processes.items():
             _wait_until_ready(process, self.address(node), len(self.brokers) * START_TIMEOUT)
 
+    def kill(self, node):
+        self._processes[node].kill()
+
     def stop_node(self, node, timeout):
         self._processes[node].stop(signal.SIGTERM, timeout)
 

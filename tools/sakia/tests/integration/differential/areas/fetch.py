@@ -1,5 +1,7 @@
 """The APIs that read records and look up offsets."""
 
+import time
+
 from differential.normalize import unordered
 from differential.registry import Area
 from differential.session import START_MS
@@ -95,6 +97,8 @@ def fetch_waits(session, version):
     finish()
     request = fetch_request(topic_entry(topic, {0: 0}), max_wait_ms=I32_MAX, min_bytes=BATCH_BYTES + 1)
     finish = session.start("enough bytes", "Fetch", version, request)
+    # If the append overlaps Kafka's first read, it returns the new batch with the old high watermark.
+    time.sleep(0.2)
     session.produce(topic)
     finish()
     request = fetch_request(topic_entry(topic, {0: 6, 7: 0}), max_wait_ms=I32_MAX)

@@ -1,0 +1,166 @@
+//! Copies the committed offsets of consumer groups, with their metadata but without their leader epochs.
+//!
+//! The epochs of the source mean nothing in the target, and a consumer that finds one above the leader's waits forever.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sakia_client::{BrokerAddress, ClientError, ClusterClient, CommittedOffset, CommittedOffsets, PartitionOffsets};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::list_groups::ListedGroup;
+
+use crate::{Clusters, NamePattern};
+
+#[derive(Default)]
+pub(crate) struct OffsetSync {
+    /// The offsets that each group had in the source when it was last copied.
+    copied: BTreeMap<String, PartitionOffsets>,
+    /// Whether this is the last pass, after which the source's groups have stopped.
+    is_final: bool,
+}
+
+/// The outcome of one pass.
+#[derive(Default)]
+pub(crate) struct CopiedGroups {
+    /// The groups that have offsets for the partitions, each with whether it has members in the source.
+    pub(crate) groups: BTreeMap<String, bool>,
+    pub(crate) problems: BTreeSet<String>,
+}
+
+impl OffsetSync {
+    /// Returns the state for the single pass of a promotion.
+    pub(crate) fn for_promotion() -> Self {
+        Self { is_final: true, ..Self::default() }
+    }
+
+    /// Copies the offsets for the partitions in `ends`, but none beyond those ends.
+    pub(crate) fn run(
+        &mut self,
+        clusters: &mut Clusters,
+        pattern: &NamePattern,
+        ends: &PartitionOffsets,
+    ) -> CopiedGroups {
+        let mut result = CopiedGroups::default();
+        if ends.is_empty() {
+            return result;
+        }
+        let mut groups = list_groups(&mut clusters.source, &mut result.problems);
+        groups.retain(|name, _| pattern.matches(name));
+        if result.problems.is_empty() {
+            self.copied.retain(|name, _| groups.contains_key(name));
+        }
+        for (name, group) in groups {
+            match self.copy_group(clusters, &name, ends) {
+                Ok(false) => {}
+                Ok(true) => {
+                    result.groups.insert(name, !["", "Empty", "Dead"].contains(&&*group.group_state));
+                }
+                Err(error) => {
+                    result.problems.insert(format!("failed to copy the offsets of group {name}: {error}"));
+                }
+            }
+        }
+        result
+    }
+
+    /// Returns whether the group has offsets for the partitions.
+    fn copy_group(
+        &mut self,
+        clusters: &mut Clusters,
+        group: &str,
+        ends: &PartitionOffsets,
+    ) -> Result<bool, ClientError> {
+        let mut originals = committed(&mut clusters.source, group)?;
+        originals.retain(|partition, _| ends.contains_key(partition));
+        if originals.is_empty() {
+            return Ok(false);
+        }
+        let copies = committed(&mut clusters.target, group)?;
+        let copied = self.copied.entry(group.to_owned()).or_default();
+        let commits = originals.iter().filter_map(|(partition, original)| {
+            let may_rewind = self.is_final || copied.get(partition).is_some_and(|earlier| original.offset < *earlier);
+            Some((partition.clone(), next_commit(original, copies.get(partition), ends[partition], may_rewind)?))
+        });
+        let commits: CommittedOffsets = commits.collect();
+        let is_behind =
+            commits.iter().any(|(key, wanted)| copies.get(key).is_none_or(|copy| copy.offset < wanted.offset));
+        if !commits.is_empty() {
+            let has_members = |code| matches!(code, ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress);
+            match clusters.target.on_coordinator(group, |client| client.commit_offsets_with_metadata(group, &commits)) {
+                // The group runs in the target. That matters only if it is about to need these offsets.
+                Err(error) if error.code().is_some_and(has_members) && !(self.is_final && is_behind) => {}
+                result => result?,
+            }
+        }
+        copied.extend(originals.into_iter().map(|(partition, original)| (partition, original.offset)));
+        Ok(true)
+    }
+}
+
+/// Returns what to commit in the target, if anything. `may_rewind` says whether the source's offset can have been reset.
+///
+/// An offset with a leader epoch never moves back, because a consumer has committed it in the target.
+fn next_commit(
+    original: &CommittedOffset,
+    copy: Option<&CommittedOffset>,
+    end: i64,
+    may_rewind: bool,
+) -> Option<CommittedOffset> {
+    let wanted =
+        CommittedOffset { offset: original.offset.min(end), leader_epoch: -1, metadata: original.metadata.clone() };
+    let is_needed =
+        copy.is_none_or(|copy| copy.offset < wanted.offset || (may_rewind && copy.leader_epoch < 0 && *copy != wanted));
+    is_needed.then_some(wanted)
+}
+
+fn committed(cluster: &mut ClusterClient, group: &str) -> Result<CommittedOffsets, ClientError> {
+    match cluster.on_coordinator(group, |client| client.committed_offsets_with_metadata(group)) {
+        Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => Ok(CommittedOffsets::new()),
+        result => result,
+    }
+}
+
+/// Lists the groups of all brokers that respond.
+fn list_groups(source: &mut ClusterClient, problems: &mut BTreeSet<String>) -> BTreeMap<String, ListedGroup> {
+    let brokers = source.refresh(Some(&[])).map(|metadata| metadata.brokers);
+    let lists = match brokers {
+        Err(error) => vec![Err(error)],
+        Ok(brokers) => {
+            let list = |broker| source.on_broker(&BrokerAddress::of(broker)?, |client| client.list_groups());
+            brokers.iter().map(list).collect()
+        }
+    };
+    let mut groups = BTreeMap::new();
+    for list in lists {
+        match list {
+            Ok(listed) => groups.extend(listed.into_iter().map(|group| (group.group_id.clone(), group))),
+            Err(error) => {
+                problems.insert(format!("failed to list the groups of the source: {error}"));
+            }
+        }
+    }
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn commit(offset: i64, leader_epoch: i32) -> CommittedOffset {
+        CommittedOffset { offset, leader_epoch, metadata: "stream time".to_owned() }
+    }
+
+    #[test]
+    fn offset_loses_its_epoch_and_stays_within_the_copy() {
+        assert_eq!(next_commit(&commit(50, 9), None, 100, true), Some(commit(50, -1)));
+        assert_eq!(next_commit(&commit(50, 9), None, 20, true), Some(commit(20, -1)));
+        assert_eq!(next_commit(&commit(50, 9), Some(&commit(20, -1)), 100, false), Some(commit(50, -1)));
+        assert_eq!(next_commit(&commit(50, 9), Some(&commit(50, -1)), 100, true), None);
+    }
+
+    #[test]
+    fn reset_is_followed_but_a_group_that_may_rewind_is_not_rewound() {
+        assert_eq!(next_commit(&commit(10, 9), Some(&commit(50, -1)), 100, true), Some(commit(10, -1)));
+        assert_eq!(next_commit(&commit(10, 9), Some(&commit(50, -1)), 100, false), None);
+        assert_eq!(next_commit(&commit(10, 9), Some(&commit(50, 0)), 100, true), None);
+    }
+}

@@ -1,0 +1,275 @@
+//! Ends the mirroring of topics, and makes them writable.
+//!
+//! A promotion first waits until nothing is missing. It then sets `mirror.state=promoting`, which fences every mirror,
+//! aborts the open transactions, and removes the mirror's configs. An interrupted promotion can be run again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use sakia_client::{
+    Bootstrap, Client, ClientError, ClusterClient, PartitionOffsets, TopicPartition, check, partition_name,
+};
+use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
+use sakia_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
+
+use crate::offsets::OffsetSync;
+use crate::position::{CopyError, Position, locate, on_each};
+use crate::target::{LeaderState, TargetTopics, describe_topics, partitions_of, selected_topics, source_identity};
+use crate::{Clusters, NamePattern, TopicSelection, connect_to_source, connect_to_target, target};
+
+/// How long the source must have received no records, as a sign that its producers have stopped.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a request is repeated while leaders or coordinators change.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, thiserror::Error)]
+pub enum PromotionError {
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<CopyError> for PromotionError {
+    fn from(error: CopyError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// What keeps the copies from being complete.
+#[derive(Default, Debug)]
+pub struct Readiness {
+    /// One line for each partition or topic that lacks something.
+    pub missing: BTreeSet<String>,
+    /// The number of offsets that remain to be copied.
+    pub lag: u64,
+    /// Whether waiting cannot help, because a source was truncated, recreated or deleted.
+    is_final: bool,
+    /// The partitions whose copies are the same logs as their sources.
+    positions: BTreeMap<TopicPartition, Position>,
+}
+
+impl Readiness {
+    fn source_ends(&self) -> Vec<i64> {
+        self.positions.values().map(|position| position.source.end).collect()
+    }
+}
+
+/// The promotion of some topics.
+pub struct Promotion {
+    target: Bootstrap,
+    client: ClusterClient,
+    selection: TopicSelection,
+    topics: TargetTopics,
+    /// The clients for the steps that involve the source, from [`Self::wait_until_copied`] on.
+    clusters: Option<Clusters>,
+}
+
+impl Promotion {
+    /// Finds the selected topics that are mirrored or being promoted. It changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the target is unreachable, or does not have a topic that was selected by name.
+    pub fn new(target: &Bootstrap, selection: TopicSelection) -> Result<Self, PromotionError> {
+        let mut client = connect_to_target(target, RETRY_TIMEOUT)?;
+        let mut topics = describe_topics(&mut client, &selection)?;
+        if let Some(name) = selection.names.iter().find(|name| selection.contains(name) && !topics.contains_key(*name))
+        {
+            return Err(PromotionError::Failed(format!(
+                "the target has no topic {name}; `sakia mirror status` lists the mirrored ones"
+            )));
+        }
+        topics.retain(|_, topic| topic.state != MirrorState::None);
+        Ok(Self { target: target.clone(), client, selection, topics, clusters: None })
+    }
+
+    pub fn topics(&self) -> Vec<String> {
+        self.topics.keys().cloned().collect()
+    }
+
+    /// Waits until the copies are complete and the source is quiet, or until `timeout`. It changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the source is unreachable at the start.
+    pub fn wait_until_copied(
+        &mut self,
+        source: &Bootstrap,
+        timeout: Duration,
+        mut on_progress: impl FnMut(&Readiness),
+    ) -> Result<Readiness, PromotionError> {
+        let source = connect_to_source(source, RETRY_TIMEOUT).map_err(|error| CopyError::at_source(&error))?;
+        self.clusters = Some(Clusters { source, target: connect_to_target(&self.target, RETRY_TIMEOUT)? });
+        let mut last_change = (Vec::new(), Instant::now());
+        let mut deadline = None;
+        loop {
+            let checked_at = Instant::now();
+            let mut readiness = self.check(&[MirrorState::Mirroring]);
+            if last_change.0 != readiness.source_ends() {
+                last_change = (readiness.source_ends(), Instant::now());
+            }
+            let is_quiet = checked_at >= last_change.1 + QUIET_PERIOD;
+            if readiness.is_final || (is_quiet && readiness.missing.is_empty()) {
+                return Ok(readiness);
+            }
+            // The time counts from the end of the first check, which can be slow.
+            if checked_at >= *deadline.get_or_insert(Instant::now() + timeout.max(2 * QUIET_PERIOD)) {
+                readiness.missing.extend((!is_quiet).then(|| "the source is still receiving records".to_owned()));
+                return Ok(readiness);
+            }
+            on_progress(&readiness);
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Compares the topics that were found in one of these states with their sources.
+    fn check(&mut self, states: &[MirrorState]) -> Readiness {
+        let mut readiness = Readiness::default();
+        if let Err(error) = self.add_missing(states, &mut readiness) {
+            readiness.missing.insert(error.to_string());
+        }
+        readiness
+    }
+
+    fn add_missing(&mut self, states: &[MirrorState], readiness: &mut Readiness) -> Result<(), CopyError> {
+        let Some(clusters) = &mut self.clusters else { return Ok(()) };
+        // The mirror may have added partitions.
+        for (name, current) in
+            describe_topics(&mut clusters.target, &self.selection).map_err(|it| CopyError::at_target(&it))?
+        {
+            if let Some(topic) = self.topics.get_mut(&name).filter(|topic| topic.id == current.id) {
+                topic.partition_count = current.partition_count;
+            }
+        }
+        let metadata = clusters.source.refresh(None).map_err(|error| CopyError::at_source(&error))?;
+        let sources = selected_topics(&metadata, &self.selection);
+        let mut partitions = BTreeSet::new();
+        for (name, copy) in self.topics.iter().filter(|(_, topic)| states.contains(&topic.state)) {
+            let Some(source) = sources.get(name.as_str()).filter(|it| source_identity(&metadata, it) == copy.source)
+            else {
+                readiness.is_final = true;
+                readiness.missing.insert(format!("the source does not have the topic from which {name} was copied"));
+                continue;
+            };
+            let count = source.partitions.len();
+            if count > copy.partition_count {
+                readiness.missing.insert(format!("{name} has only {} of {count} partitions", copy.partition_count));
+            }
+            partitions.extend(partitions_of([(name, copy)]).into_iter().take(count));
+        }
+        for (partition, position) in locate(clusters, &partitions) {
+            match position {
+                Ok(position) => {
+                    let Position { source, copy, .. } = &position;
+                    if copy.end < source.end {
+                        readiness.lag += (source.end - copy.end.max(source.start)).unsigned_abs();
+                        let name = partition_name(&partition);
+                        readiness.missing.insert(format!("{name} lacks offsets {} to {}", copy.end, source.end - 1));
+                    }
+                    readiness.positions.insert(partition, position);
+                }
+                // An earlier attempt may have appended markers that the source does not have.
+                Err(CopyError::Diverged(_)) if self.topics[&partition.0].state == MirrorState::Promoting => {}
+                Err(error) => {
+                    readiness.is_final |= matches!(error, CopyError::Diverged(_));
+                    readiness.missing.insert(error.to_string());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the log start offsets and the committed offsets for the last time. Returns the groups that have offsets,
+    /// each with whether it still has members in the source.
+    ///
+    /// # Errors
+    /// Fails if any of them cannot be copied. The topics are still being mirrored then.
+    pub fn copy_offsets(
+        &mut self,
+        readiness: &Readiness,
+        groups: &NamePattern,
+    ) -> Result<BTreeMap<String, bool>, PromotionError> {
+        let Some(clusters) = &mut self.clusters else { return Ok(BTreeMap::new()) };
+        let positions = || readiness.positions.iter();
+        let ends: PartitionOffsets = positions().map(|(partition, it)| (partition.clone(), it.copy.end)).collect();
+        let mut copied = OffsetSync::for_promotion().run(clusters, groups, &ends);
+        let behind = positions().filter(|(_, it)| it.source.start > it.copy.start);
+        let starts = behind.map(|(partition, it)| (partition.clone(), it.source.start.min(it.copy.end))).collect();
+        clusters.target.delete_records(&starts).complete()?;
+        copied.problems.pop_first().map_or(Ok(copied.groups), |problem| Err(PromotionError::Failed(problem)))
+    }
+
+    /// Fences the mirrors, and returns what the source has received since it was last checked.
+    pub fn fence(&mut self) -> Result<BTreeSet<String>, PromotionError> {
+        let promoting = BTreeMap::from([(MIRROR_STATE.to_owned(), Some(MirrorState::Promoting.name().to_owned()))]);
+        for (name, _) in self.topics.iter().filter(|(_, topic)| topic.state == MirrorState::Mirroring) {
+            self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(name, &promoting)))?;
+        }
+        let report = |partition: TopicPartition| {
+            let report = MirrorReport {
+                topic_id: self.topics[&partition.0].id,
+                partition_index: partition.1,
+                ..Default::default()
+            };
+            (partition, report)
+        };
+        let reports = partitions_of(&self.topics).into_iter().map(report).collect();
+        let fenced = self.client.on_leaders(&reports, |client, reports| {
+            let responses = target::heartbeat(client, reports)?.into_iter().map(|(partition, state)| {
+                let fenced = state.and_then(|state| {
+                    retry_unless(state == LeaderState::Fenced, &partition, "the leader still accepts mirrored batches")
+                });
+                (partition, fenced)
+            });
+            Ok(responses.collect())
+        });
+        fenced.complete()?;
+        Ok(self.check(&[MirrorState::Mirroring, MirrorState::Promoting]).missing)
+    }
+
+    /// Aborts the open transactions, and makes the topics writable. Returns the number of markers that it has written.
+    pub fn finish(mut self) -> Result<usize, PromotionError> {
+        let queries = partitions_of(&self.topics).into_iter().map(|partition| (partition, ())).collect();
+        let abort = |client: &mut Client, partition: &TopicPartition, (): &()| abort_transactions(client, partition);
+        let aborted =
+            on_each(&mut self.client, &queries, abort, CopyError::at_target).into_values().sum::<Result<_, _>>()?;
+        let removals = BTreeMap::from([MIRROR_STATE, MIRROR_SOURCE].map(|key| (key.to_owned(), None)));
+        for name in self.topics.keys() {
+            self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(name, &removals)))?;
+        }
+        Ok(aborted)
+    }
+}
+
+fn abort_transactions(client: &mut Client, partition: &TopicPartition) -> Result<usize, ClientError> {
+    let markers = target::abort_markers(client, partition)?.into_iter().map(|marker| WritableTxnMarker {
+        producer_id: marker.producer.id.get(),
+        producer_epoch: marker.producer.epoch.get(),
+        transaction_result: false,
+        topics: vec![WritableTxnMarkerTopic { name: partition.0.clone(), partition_indexes: vec![partition.1] }],
+        coordinator_epoch: marker.coordinator_epoch,
+        ..WritableTxnMarker::default()
+    });
+    let request = WriteTxnMarkersRequest { markers: markers.collect() };
+    if !request.markers.is_empty() {
+        let topics = client.call(&request)?.markers.into_iter().flat_map(|marker| marker.topics);
+        for result in topics.flat_map(|topic| topic.partitions) {
+            check(result.error_code, &format!("aborting a transaction in {}", partition_name(partition)), None)?;
+        }
+    }
+    // An earlier marker, of the source or of an attempt that timed out, could still be lost with this leader.
+    let leader = target::describe_leaders(client, &[(partition, &())])?.remove(partition).transpose()?;
+    let is_committed = leader.is_some_and(|leader| leader.high_watermark == leader.log_end_offset);
+    retry_unless(is_committed, partition, "the end of the log is not committed").map(|()| request.markers.len())
+}
+
+/// Returns an error that the client retries, unless `condition` holds.
+fn retry_unless(condition: bool, partition: &TopicPartition, reason: &str) -> Result<(), ClientError> {
+    let code = if condition { ErrorCode::None } else { ErrorCode::RequestTimedOut };
+    check(code.code(), &partition_name(partition), Some(reason))
+}

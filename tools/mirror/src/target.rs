@@ -1,0 +1,191 @@
+//! The mirrored topics of the target, their status, and the requests that only Sakia has.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_admin::mirror::{PartitionMirror, TopicMirror};
+use sakia_client::{
+    Bootstrap, Client, ClientError, ClusterClient, Isolation, PartitionOffsets, PartitionResponses, TopicPartition,
+    check, group_by_topic, partition_name,
+};
+use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::TopicId;
+use sakia_protocol::list_offsets::LATEST;
+use sakia_protocol::messages::describe_producers::{DescribeProducersRequest, TopicRequest};
+use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, ReplicaDescription, ReplicaSelection};
+use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponseTopic};
+use sakia_protocol::messages::mirror_append::{MirrorAppendRequest, MirroredRecords};
+use sakia_protocol::messages::mirror_heartbeat::{MirrorHeartbeatRequest, MirrorReport};
+use sakia_protocol::transaction::{TxnMarker, TxnProducer, TxnResult};
+
+use crate::{TopicSelection, connect_to_source, connect_to_target};
+
+/// A topic of the target, which may or may not be mirrored.
+#[derive(Clone, Debug)]
+pub(crate) struct TargetTopic {
+    pub(crate) id: TopicId,
+    pub(crate) partition_count: usize,
+    pub(crate) state: MirrorState,
+    /// The value of `mirror.source`.
+    pub(crate) source: String,
+}
+
+pub(crate) type TargetTopics = BTreeMap<String, TargetTopic>;
+
+/// Returns the partitions of some topics.
+pub(crate) fn partitions_of<'a>(
+    topics: impl IntoIterator<Item = (&'a String, &'a TargetTopic)>,
+) -> BTreeSet<TopicPartition> {
+    let of_topic = |(name, topic): (&'a String, &TargetTopic)| {
+        (0..).take(topic.partition_count).map(move |index| (name.clone(), index))
+    };
+    topics.into_iter().flat_map(of_topic).collect()
+}
+
+/// Returns the selected topics of a Metadata response by name, apart from internal ones.
+pub(crate) fn selected_topics<'a>(
+    metadata: &'a MetadataResponse,
+    selection: &TopicSelection,
+) -> BTreeMap<&'a str, &'a MetadataResponseTopic> {
+    let usable = metadata.topics.iter().filter(|topic| !topic.is_internal && !topic.partitions.is_empty());
+    usable.filter_map(|topic| Some((topic.name.as_deref().filter(|name| selection.contains(name))?, topic))).collect()
+}
+
+/// Returns the value of `mirror.source` for a topic. Before Kafka 2.8, every topic has the same ID.
+pub(crate) fn source_identity(metadata: &MetadataResponse, topic: &MetadataResponseTopic) -> String {
+    format!("{}/{}", metadata.cluster_id.as_deref().unwrap_or_default(), topic.topic_id)
+}
+
+/// Refreshes the metadata of the target, and returns its selected topics.
+pub(crate) fn describe_topics(
+    target: &mut ClusterClient,
+    selection: &TopicSelection,
+) -> Result<TargetTopics, ClientError> {
+    let metadata = target.refresh(None)?;
+    let selected = selected_topics(&metadata, selection);
+    let names = Vec::from_iter(selected.keys().copied());
+    let configs =
+        target.on_any_broker(|client| client.configs_of_topics(&names, Some(&[MIRROR_STATE, MIRROR_SOURCE])))?;
+    let described = configs.into_iter().filter_map(|(name, mut configs)| {
+        let topic = selected.get(name.as_str())?;
+        let state = MirrorState::from_value(configs.get(MIRROR_STATE).map(String::as_str));
+        let source = configs.remove(MIRROR_SOURCE).unwrap_or_default();
+        Some((name, TargetTopic { id: topic.topic_id, partition_count: topic.partitions.len(), state, source }))
+    });
+    Ok(described.collect())
+}
+
+/// Returns the state of the selected topics that are mirrored. With `source`, the lag is measured now. Otherwise it is
+/// what the mirror has last reported.
+///
+/// # Errors
+/// Fails if a cluster is unreachable. Partitions whose leader does not respond have no offsets.
+pub fn status(
+    target: &Bootstrap,
+    source: Option<&Bootstrap>,
+    selection: &TopicSelection,
+) -> Result<Vec<TopicMirror>, ClientError> {
+    let mut target = connect_to_target(target, Duration::ZERO)?;
+    let mut topics = describe_topics(&mut target, selection)?;
+    topics.retain(|_, topic| topic.state != MirrorState::None);
+    let queries = partitions_of(&topics).into_iter().map(|partition| (partition, ())).collect();
+    let leaders = target.on_leaders(&queries, describe_leaders).values;
+    let source_ends = source.map(|source| source_ends(source, &topics)).transpose()?.unwrap_or_default();
+    let summaries = topics.iter().map(|(name, topic)| {
+        let partitions = partitions_of([(name, topic)]).into_iter().map(|partition| {
+            PartitionMirror::new(partition.1, leaders.get(&partition), source_ends.get(&partition).copied())
+        });
+        TopicMirror::new(name.clone(), topic.source.clone(), topic.state, partitions.collect())
+    });
+    Ok(summaries.collect())
+}
+
+/// Describes those of the partitions that the connected broker leads.
+pub(crate) fn describe_leaders(
+    client: &mut Client,
+    queries: &[(&TopicPartition, &())],
+) -> Result<PartitionResponses<ReplicaDescription>, ClientError> {
+    let topics = group_by_topic(queries.iter().copied(), |index, ()| index);
+    let topics = topics.map(|(name, indexes)| ReplicaSelection { name, partitions: Some(indexes) }).collect();
+    let request =
+        DescribeReplicasRequest { topics: Some(topics), direct_replication_only: false, max_partitions: i32::MAX };
+    let mut leaders = PartitionResponses::new();
+    for topic in client.describe_replicas(&request)? {
+        for replica in topic.partitions.into_iter().filter(|replica| replica.is_leader) {
+            leaders.insert((topic.name.clone(), replica.partition_index), Ok(replica));
+        }
+    }
+    Ok(leaders)
+}
+
+/// Returns the high watermarks of those topics that the source has not deleted or recreated.
+fn source_ends(source: &Bootstrap, topics: &TargetTopics) -> Result<PartitionOffsets, ClientError> {
+    let mut source = connect_to_source(source, Duration::ZERO)?;
+    let metadata = source.refresh(None)?;
+    let same = metadata.topics.iter().filter_map(|original| {
+        let (name, copy) = topics.get_key_value(original.name.as_ref()?)?;
+        (copy.source == source_identity(&metadata, original)).then_some((name, copy))
+    });
+    Ok(source.list_offsets(&partitions_of(same), LATEST, Isolation::ReadUncommitted).values)
+}
+
+/// Appends batches to partitions that the connected broker leads, and waits until they are committed.
+pub(crate) fn append(
+    client: &mut Client,
+    queries: &[(&TopicPartition, &(TopicId, Bytes))],
+) -> Result<PartitionResponses<()>, ClientError> {
+    let entries = queries.iter().map(|((_, index), (topic_id, records))| MirroredRecords {
+        topic_id: *topic_id,
+        partition_index: *index,
+        records: records.clone(),
+    });
+    let response = client.call_with_version(&MirrorAppendRequest { partitions: entries.collect() }, 0)?;
+    check(response.error_code, "appending mirrored batches", None)?;
+    let results = queries.iter().zip(response.partitions).map(|((partition, _), result)| {
+        ((*partition).clone(), check(result.error_code, &partition_name(partition), result.error_message.as_deref()))
+    });
+    Ok(results.collect())
+}
+
+/// Whether a leader accepts mirrored batches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LeaderState {
+    Mirroring,
+    /// Neither this leader nor a later one accepts any.
+    Fenced,
+}
+
+/// Sends reports to the connected broker, which must lead their partitions.
+pub(crate) fn heartbeat(
+    client: &mut Client,
+    queries: &[(&TopicPartition, &MirrorReport)],
+) -> Result<PartitionResponses<LeaderState>, ClientError> {
+    let partitions = queries.iter().map(|(_, report)| (*report).clone()).collect();
+    let response = client.call_with_version(&MirrorHeartbeatRequest { partitions }, 0)?;
+    check(response.error_code, "mirroring", None)?;
+    let results = queries.iter().zip(response.partition_error_codes).map(|((partition, _), code)| {
+        let state = match ErrorCode::from_wire(code) {
+            ErrorCode::PolicyViolation => Ok(LeaderState::Fenced),
+            _ => check(code, &partition_name(partition), None).map(|()| LeaderState::Mirroring),
+        };
+        ((*partition).clone(), state)
+    });
+    Ok(results.collect())
+}
+
+/// Returns an abort marker for each transaction that is open in a partition of the connected broker.
+pub(crate) fn abort_markers(client: &mut Client, partition: &TopicPartition) -> Result<Vec<TxnMarker>, ClientError> {
+    let topics = vec![TopicRequest { name: partition.0.clone(), partition_indexes: vec![partition.1] }];
+    let mut markers = Vec::new();
+    for result in client.call(&DescribeProducersRequest { topics })?.topics.into_iter().flat_map(|it| it.partitions) {
+        check(result.error_code, &partition_name(partition), result.error_message.as_deref())?;
+        let open = result.active_producers.into_iter().filter(|state| state.current_txn_start_offset >= 0);
+        markers.extend(open.filter_map(|state| {
+            let producer = TxnProducer::from_wire(state.producer_id, i16::try_from(state.producer_epoch).ok()?)?;
+            Some(TxnMarker { producer, result: TxnResult::Abort, coordinator_epoch: state.coordinator_epoch.max(0) })
+        }));
+    }
+    Ok(markers)
+}

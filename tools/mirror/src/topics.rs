@@ -1,0 +1,311 @@
+//! Creates the mirrored topics, and keeps their partition counts and configs equal to those of their sources.
+//!
+//! A topic's records are copied only after its configs, so the target's default retention never applies to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sakia_client::{Client, ClientError, NewTopic, TopicConfigs};
+use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState, TOPIC_KEYS, find_key};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::metadata::MetadataResponseTopic;
+
+use crate::position::CopyError;
+use crate::progress::{SharedState, TopicIds};
+use crate::target::{TargetTopic, describe_topics, selected_topics, source_identity};
+use crate::{Clusters, TopicSelection};
+
+/// The configs that decide which records a topic accepts and keeps. They are copied even if the source has them from
+/// its brokers' defaults.
+const EFFECTIVE_KEYS: [&str; 11] = [
+    "cleanup.policy",
+    "compression.type",
+    "delete.retention.ms",
+    "max.compaction.lag.ms",
+    "max.message.bytes",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.before.max.ms",
+    "message.timestamp.type",
+    "min.compaction.lag.ms",
+    "retention.bytes",
+    "retention.ms",
+];
+
+type Configs = BTreeMap<String, String>;
+
+/// How new topics differ from their sources.
+#[derive(Clone, Debug, Default)]
+pub struct TopicOptions {
+    /// The default is that of the source, or the number of the target's brokers if that is lower.
+    pub replication_factor: Option<i16>,
+    /// Configs that are set on new topics, and never copied from the source.
+    pub configs: Configs,
+}
+
+/// A topic whose partitions belong to the mirror.
+pub(crate) struct MirroredTopic {
+    pub(crate) ids: TopicIds,
+    /// The ID of each partition's leader in the source, or -1.
+    pub(crate) leaders: BTreeMap<i32, i32>,
+    /// Why the partitions must not be copied at present.
+    pub(crate) error: Option<CopyError>,
+}
+
+#[derive(Default)]
+pub(crate) struct TopicSync {
+    pub(crate) topics: BTreeMap<String, MirroredTopic>,
+    pub(crate) problems: BTreeSet<String>,
+    /// Whether the target was changed, so that another pass will soon find more to copy.
+    pub(crate) has_changed: bool,
+}
+
+/// The configs of the selected topics in one cluster.
+struct ClusterConfigs {
+    overrides: TopicConfigs,
+    effective: TopicConfigs,
+}
+
+impl ClusterConfigs {
+    fn describe(client: &mut Client, topics: &[&str]) -> Result<Self, ClientError> {
+        let overrides = client.configs_of_topics(topics, None)?;
+        Ok(Self { overrides, effective: client.configs_of_topics(topics, Some(&EFFECTIVE_KEYS))? })
+    }
+
+    fn of(&self, topic: &str) -> Option<DescribedConfigs<'_>> {
+        Some(DescribedConfigs { overrides: self.overrides.get(topic)?, effective: self.effective.get(topic)? })
+    }
+}
+
+#[derive(Clone, Copy)]
+struct DescribedConfigs<'a> {
+    overrides: &'a Configs,
+    effective: &'a Configs,
+}
+
+/// Makes one pass over the selected topics.
+///
+/// # Errors
+/// Fails if the topics of a cluster cannot be described. The failures of single topics are among the problems.
+pub(crate) fn sync(
+    clusters: &mut Clusters,
+    selection: &TopicSelection,
+    options: &TopicOptions,
+    shared: &SharedState,
+) -> Result<TopicSync, CopyError> {
+    let at_source = |error| CopyError::at_source(&error);
+    let at_target = |error| CopyError::at_target(&error);
+    let metadata = clusters.source.refresh(None).map_err(at_source)?;
+    let sources = selected_topics(&metadata, selection);
+    let names = Vec::from_iter(sources.keys().copied());
+    let originals = clusters.source.on_any_broker(|it| ClusterConfigs::describe(it, &names)).map_err(at_source)?;
+    let targets = describe_topics(&mut clusters.target, selection).map_err(at_target)?;
+    let mirrored = targets.iter().filter(|(_, topic)| topic.state == MirrorState::Mirroring);
+    let names = Vec::from_iter(mirrored.clone().map(|(name, _)| name.as_str()));
+    let copies = clusters.target.on_any_broker(|it| ClusterConfigs::describe(it, &names)).map_err(at_target)?;
+
+    let mut sync = TopicSync::default();
+    let missing = selection.names.iter().filter(|name| !sources.contains_key(name.as_str()));
+    sync.problems.extend(missing.map(|name| format!("the source has no topic {name} that can be mirrored")));
+    let cluster_prefix = format!("{}/", metadata.cluster_id.as_deref().unwrap_or_default());
+    for (name, copy) in
+        mirrored.filter(|(name, it)| it.source.starts_with(&cluster_prefix) && !sources.contains_key(name.as_str()))
+    {
+        let message = format!("the source no longer has the topic {name}; promote or delete its copy");
+        sync.topics.insert(name.clone(), stopped(copy, CopyError::Failed(message)));
+    }
+    for (name, source) in sources {
+        let Some(original) = originals.of(name) else { continue };
+        let identity = source_identity(&metadata, source);
+        let Some(copy) = targets.get(name) else {
+            match clusters.target.on_any_broker(|it| create(it, source, identity, original.overrides, options, shared))
+            {
+                Ok(()) => sync.has_changed = true,
+                Err(error) => {
+                    sync.problems.insert(format!("failed to create a topic in the target: {error}"));
+                }
+            }
+            continue;
+        };
+        if copy.state != MirrorState::Mirroring {
+            sync.problems.insert(format!("skipping {name}, which was promoted or created in the target"));
+        } else if !copy.source.starts_with(&cluster_prefix) {
+            sync.problems.insert(format!("skipping {name}, which the target mirrors from another cluster"));
+        } else if copy.source != identity {
+            let message = format!("the source of {name} was deleted and created again");
+            sync.topics.insert(name.to_owned(), stopped(copy, CopyError::Diverged(message)));
+        } else if let Some(copied) = copies.of(name) {
+            let changes = config_changes(original, copied, options);
+            let updated = clusters.target.on_any_broker(|client| update(client, name, source, copy, &changes, shared));
+            sync.has_changed |= updated.as_ref().is_ok_and(|has_changed| *has_changed);
+            let leaders = source.partitions.iter().map(|partition| (partition.partition_index, partition.leader_id));
+            let leaders =
+                leaders.filter(|(index, _)| usize::try_from(*index).is_ok_and(|it| it < copy.partition_count));
+            let ids = TopicIds { source: source.topic_id, target: copy.id };
+            let error = updated.err().map(at_target);
+            sync.topics.insert(name.to_owned(), MirroredTopic { ids, leaders: leaders.collect(), error });
+        }
+    }
+    Ok(sync)
+}
+
+fn stopped(copy: &TargetTopic, error: CopyError) -> MirroredTopic {
+    let leaders = (0..).take(copy.partition_count).map(|index| (index, -1)).collect();
+    MirroredTopic { ids: TopicIds { source: Default::default(), target: copy.id }, leaders, error: Some(error) }
+}
+
+/// Returns whether a config says where a topic is stored, which the target may not be able to follow.
+fn is_storage_key(key: &str) -> bool {
+    key.starts_with("remote.") || key.starts_with("local.retention.")
+}
+
+/// Returns whether a config refers to the brokers, racks or mirrors of the cluster that has it.
+fn is_local_key(key: &str) -> bool {
+    key.starts_with("mirror.") || key.ends_with(".throttled.replicas") || key.ends_with(".racks")
+}
+
+fn is_copied(key: &str) -> bool {
+    find_key(TOPIC_KEYS, key).is_some() && !is_local_key(key)
+}
+
+fn create(
+    client: &mut Client,
+    source: &MetadataResponseTopic,
+    identity: String,
+    overrides: &Configs,
+    options: &TopicOptions,
+    shared: &SharedState,
+) -> Result<(), ClientError> {
+    let name = source.name.clone().unwrap_or_default();
+    let replication_factor = match options.replication_factor {
+        Some(factor) => factor,
+        None => {
+            // A partition that is being reassigned has more replicas.
+            let replicas = source.partitions.iter().map(|partition| partition.replica_nodes.len()).min().unwrap_or(1);
+            i16::try_from(replicas.min(client.describe_cluster()?.brokers.len()).max(1)).unwrap_or(1)
+        }
+    };
+    let mut configs: Configs = overrides.clone().into_iter().filter(|(key, _)| is_copied(key)).collect();
+    configs.extend(options.configs.clone());
+    configs.insert(MIRROR_STATE.to_owned(), MirrorState::Mirroring.name().to_owned());
+    configs.insert(MIRROR_SOURCE.to_owned(), identity);
+    let mut topic = NewTopic {
+        name: name.clone(),
+        partitions: i32::try_from(source.partitions.len()).ok(),
+        replication_factor: Some(replication_factor),
+        configs: configs.into_iter().collect(),
+    };
+    let mut created = client.create_topic(&topic);
+    let mut storage_error = None;
+    if created.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::InvalidConfig)) {
+        topic.configs.retain(|(key, _)| !is_storage_key(key));
+        storage_error = std::mem::replace(&mut created, client.create_topic(&topic)).err();
+    }
+    match created {
+        // Another process has created it, or this broker has not learned of an earlier attempt yet.
+        Err(error) if error.code() == Some(ErrorCode::TopicAlreadyExists) => return Ok(()),
+        created => created?,
+    };
+    shared.log(format!("created {name}: partitions={} replicas={replication_factor}", source.partitions.len()));
+    if let Some(error) = storage_error {
+        shared.log(format!("warning: {name} has no remote.* and local.retention.* configs, because of: {error}"));
+    }
+    for key in overrides.keys().filter(|key| find_key(TOPIC_KEYS, key).is_none()) {
+        shared.log(format!("warning: the config {key} of {name} is not copied, because Sakia does not have it"));
+    }
+    Ok(())
+}
+
+/// Returns the new values of the copy's configs, with `None` for those that return to their default.
+fn config_changes(
+    source: DescribedConfigs<'_>,
+    copy: DescribedConfigs<'_>,
+    options: &TopicOptions,
+) -> BTreeMap<String, Option<String>> {
+    let is_synced = |key: &&String| is_copied(key) && !is_storage_key(key) && !options.configs.contains_key(*key);
+    let keys = source.overrides.keys().chain(source.effective.keys()).chain(copy.overrides.keys());
+    let changes = keys.filter(is_synced).filter_map(|key| {
+        let (wanted, current) = match (source.overrides.get(key), source.effective.get(key)) {
+            (None, Some(default)) => (Some(default), copy.effective.get(key)),
+            (overridden, _) => (overridden, copy.overrides.get(key)),
+        };
+        (!is_same_value(wanted, current)).then(|| (key.clone(), wanted.cloned()))
+    });
+    changes.collect()
+}
+
+/// Compares config values. Brokers differ in the order in which they list the policies of `cleanup.policy`.
+fn is_same_value(a: Option<&String>, b: Option<&String>) -> bool {
+    let items = |value: &String| BTreeSet::from_iter(value.split(',').map(|item| item.trim().to_owned()));
+    a.map(items) == b.map(items)
+}
+
+/// Changes configs and adds partitions. Returns whether there are new partitions.
+fn update(
+    client: &mut Client,
+    name: &str,
+    source: &MetadataResponseTopic,
+    copy: &TargetTopic,
+    changes: &BTreeMap<String, Option<String>>,
+    shared: &SharedState,
+) -> Result<bool, ClientError> {
+    if !changes.is_empty() {
+        client.alter_topic_configs(name, changes)?;
+        let values = changes.iter().map(|(key, value)| format!("{key}={}", value.as_deref().unwrap_or("(default)")));
+        shared.log(format!("changed {name}: {}", Vec::from_iter(values).join(" ")));
+    }
+    let count = source.partitions.len();
+    if count <= copy.partition_count {
+        return Ok(false);
+    }
+    match client.create_partitions(name, i32::try_from(count).unwrap_or(i32::MAX), false) {
+        // Another process has added them.
+        Err(error) if error.code() == Some(ErrorCode::InvalidPartitions) => return Ok(false),
+        result => result?,
+    }
+    shared.log(format!("changed {name}: partitions={count}"));
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn configs(text: &str) -> Configs {
+        let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
+        pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
+
+    /// Each cluster is given as its overrides and its effective values.
+    fn changes(source: [&str; 2], copy: [&str; 2], fixed: &str) -> Vec<String> {
+        let [source, copy] = [source, copy].map(|texts| texts.map(configs));
+        let changes = config_changes(
+            DescribedConfigs { overrides: &source[0], effective: &source[1] },
+            DescribedConfigs { overrides: &copy[0], effective: &copy[1] },
+            &TopicOptions { replication_factor: None, configs: configs(fixed) },
+        );
+        changes.into_iter().map(|(key, value)| format!("{key}={}", value.unwrap_or_default())).collect()
+    }
+
+    #[test]
+    fn default_of_the_source_is_copied_only_if_the_target_differs() {
+        assert_eq!(changes(["", "retention.ms=-1"], ["", "retention.ms=5"], ""), ["retention.ms=-1"]);
+        assert!(changes(["", "retention.ms=5"], ["", "retention.ms=5"], "").is_empty());
+        assert!(changes(["", "retention.ms=-1"], ["retention.ms=-1", "retention.ms=-1"], "").is_empty());
+    }
+
+    #[test]
+    fn overrides_are_set_and_removed() {
+        let changed = changes(
+            ["segment.ms=7 cleanup.policy=delete,compact", ""],
+            ["flush.ms=1 cleanup.policy=compact,delete", ""],
+            "",
+        );
+        assert_eq!(changed, ["flush.ms=", "segment.ms=7"]);
+    }
+
+    #[test]
+    fn keys_that_belong_to_one_cluster_are_left_alone() {
+        let source = "remote.storage.enable=true leader.replication.throttled.replicas=* vendor.key=1 segment.ms=7";
+        let copy = "mirror.state=mirroring remote.wal.ack=object preferred.leader.racks=a segment.ms=9";
+        assert!(changes([source, ""], [copy, ""], "segment.ms=9").is_empty());
+    }
+}

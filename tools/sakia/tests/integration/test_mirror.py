@@ -1,0 +1,424 @@
+"""`sakia mirror` copies topics at the same offsets, from Apache Kafka and from Sakia, and promotes them."""
+
+import itertools
+import signal
+import threading
+import time
+
+import pytest
+from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient
+
+from support.cluster import CommandError, EmbeddedBucketCluster
+from support.confluent import open_consumer
+from support.console import ConsoleClient
+from support.java_tools import KafkaTools
+from support.kafka_broker import KafkaBroker, KafkaCluster
+from support.mirror import TIMEOUT, mirror_status, promote, read_records, start_mirror, wait_until_copied
+from support.protocol.client import Connection
+from support.security import SecuredCluster
+from support.tiered_cluster import CONFIG as TIERED_CONFIG
+from support.wait import wait_for
+
+pytestmark = pytest.mark.slow
+
+EARLIEST, EARLIEST_LOCAL = -2, -4
+ISOLATION_LEVELS = ("read_uncommitted", "read_committed")
+CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
+
+
+def produce(bootstrap, topic, values, partition=0, config=None):
+    """Returns the error of each record, or None."""
+    errors = []
+    producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True, "log_level": 0, **(config or {})})
+    for value in values:
+        producer.produce(topic, str(value), str(value), partition, on_delivery=lambda error, _: errors.append(error))
+    assert producer.flush(60) == 0
+    return errors
+
+
+def commit(bootstrap, group, topic, offset, **fields):
+    with open_consumer(bootstrap, group) as consumer:
+        offsets = [TopicPartition(topic, 0, offset, **fields)]
+        wait_for("the commit", lambda: consumer.commit(offsets=offsets, asynchronous=False), 60, KafkaException)
+
+
+def committed(bootstrap, group):
+    """Returns the offset, leader epoch and metadata of each partition of a group."""
+    admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
+    result = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)])[group].result(30)
+    return [(entry.offset, entry.leader_epoch, entry.metadata) for entry in result.topic_partitions]
+
+
+def watermarks(bootstrap, topic, partition=0):
+    with open_consumer(bootstrap, "watermarks", {"isolation.level": "read_uncommitted"}) as consumer:
+        return consumer.get_watermark_offsets(TopicPartition(topic, partition), 30)
+
+
+def delete_records(bootstrap, topic, offset):
+    admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
+    for deletion in admin.delete_records([TopicPartition(topic, 0, offset)]).values():
+        deletion.result(60)
+
+
+def overrides(cluster, topic):
+    return cluster.admin("topic", "describe", topic)[0]["configs"]
+
+
+def open_transaction(bootstrap, topic):
+    producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": "open", "transaction.timeout.ms": 600_000})
+    producer.init_transactions(60)
+    producer.begin_transaction()
+    producer.produce(topic, "open", partition=0)
+    assert producer.flush(60) == 0
+    return producer
+
+
+def wait_for_error(cluster, topic, text):
+    wait_for(f"the error {text}", lambda: text in (mirror_status(cluster)[topic]["error"] or ""), TIMEOUT, KeyError)
+
+
+def test_sakia_takes_over_from_a_lost_sakia(sandbox):
+    primary, standby = (EmbeddedBucketCluster(sandbox).start_all() for _ in range(2))
+    primary.create_topic("orders", 1, {"retention.ms": 7_200_000})
+    produce(primary.bootstrap, "orders", range(100))
+    delete_records(primary.bootstrap, "orders", 30)
+    _unfinished = open_transaction(primary.bootstrap, "orders")
+    produce(primary.bootstrap, "orders", ["after"])
+    commit(primary.bootstrap, "billing", "orders", 40, leader_epoch=0, metadata="note")
+    mirror = start_mirror(sandbox, primary.bootstrap, standby)
+    wait_until_copied(standby, primary.bootstrap, ["orders"])
+    wait_for("the offset", lambda: committed(standby.bootstrap, "billing") == [(40, None, "note")], 30, KafkaException)
+    wait_for("the log start offset", lambda: watermarks(standby.bootstrap, "orders") == (30, 102), 30)
+    expected = read_records(primary.bootstrap, "orders")
+    assert read_records(standby.bootstrap, "orders") == expected
+    assert produce(standby.bootstrap, "orders", ["early"], config={"enable.idempotence": False})[0].name() == (
+        "POLICY_VIOLATION"
+    )
+    wait_for("a heartbeat", lambda: mirror_status(standby)["orders"]["condition"] == "copying", 30)
+    assert "Copying" in ConsoleClient(standby).page("/mirrors")
+
+    for node in primary.processes:
+        primary.kill(node)
+    with pytest.raises(CommandError, match="nothing was promoted"):
+        promote(standby, primary.bootstrap, "--all")
+    assert standby.admin("mirror", "promote", "--all", "--force", "--yes")["aborted_transactions"] == 1
+    assert produce(standby.bootstrap, "orders", ["new"]) == [None]
+    records = read_records(standby.bootstrap, "orders", "read_committed")
+    assert records.pop((0, 103))[1] == b"new"
+    assert records == {position: record for position, record in expected.items() if record[1] != b"open"}
+    assert overrides(standby, "orders") == {"retention.ms": "7200000"}
+    assert mirror.stop(signal.SIGINT) == 0
+
+
+class Load:
+    """Writes to an ordinary, a compacted, a trimmed and a transactional topic until it is stopped."""
+
+    def __init__(self, sandbox, bootstrap):
+        self.config = {"bootstrap.servers": bootstrap, "enable.idempotence": True, "log_level": 0}
+        self.stopping, self.finished = threading.Event(), []
+        self.threads = [threading.Thread(target=work) for work in (self.produce, self.produce_in_transactions)]
+        sandbox.callback(self.stopping.set)
+        for thread in self.threads:
+            thread.start()
+
+    def produce(self):
+        producers = [Producer(self.config | {"compression.type": codec}) for codec in CODECS]
+        for n in itertools.takewhile(lambda _: not self.stopping.wait(0.005), itertools.count()):
+            producer = producers[n // 50 % len(producers)]
+            producer.produce("ordinary", f"value {n} " * 20, f"key {n}", headers={"n": str(n)}, timestamp=n + 1)
+            producer.produce("compacted", None if n % 17 == 0 else f"value {n}", f"key {n * n % 97}")
+            producer.produce("trimmed", f"value {n}", partition=0)
+        self.finished.append(all(producer.flush(TIMEOUT) == 0 for producer in producers))
+
+    def produce_in_transactions(self):
+        producer = None
+        for n in itertools.takewhile(lambda _: not self.stopping.wait(0.02) or not producer, itertools.count()):
+            try:
+                if not producer:
+                    producer = Producer(self.config | {"transactional.id": "load"})
+                    producer.init_transactions(TIMEOUT)
+                producer.begin_transaction()
+                for partition in (0, 1):
+                    producer.produce("transactional", f"value {n}", partition=partition)
+                producer.flush(TIMEOUT)
+                (producer.commit_transaction if n % 3 else producer.abort_transaction)(TIMEOUT)
+            except KafkaException:
+                producer = None
+        self.finished.append(True)
+
+    def stop(self):
+        self.stopping.set()
+        for thread in self.threads:
+            thread.join()
+        assert self.finished == [True, True]
+
+
+@pytest.mark.full
+def test_topics_of_apache_kafka_stay_equal_while_mirrors_and_leaders_are_killed(sandbox):
+    config = {
+        "broker.session.timeout.ms": 4000,
+        "broker.heartbeat.interval.ms": 500,
+        "log.cleaner.backoff.ms": 500,
+        "log.retention.ms": -1,
+        "group.initial.rebalance.delay.ms": 0,
+        "offsets.topic.num.partitions": 2,
+        "transaction.state.log.num.partitions": 2,
+    }
+    kafka = KafkaCluster(sandbox, lambda _, path: config | {"log.dirs": path / "data"})
+    source = kafka.address(1)
+    topics = {
+        "ordinary": {},
+        "compacted": {"cleanup.policy": "compact", "segment.ms": 500, "min.cleanable.dirty.ratio": 0.01},
+        "transactional": {"message.timestamp.type": "LogAppendTime"},
+        "trimmed": {},
+    }
+    with Connection(source) as client:
+        for name, configs in topics.items():
+            client.create_topic_and_wait(name, [[2, 3, 1], [3, 2, 1]], configs | {"min.insync.replicas": 2})
+    cluster = sandbox.dev_cluster()
+    load = Load(sandbox, source)
+    wait_for("compaction", lambda: (0, 1) not in (first := read_records(source, "compacted")) and len(first) > 20, 90)
+    delete_records(source, "trimmed", 101)
+
+    def start(share):
+        # The copy keeps every record that it has received, so it must have all that the source still has.
+        return start_mirror(sandbox, source, cluster, "--share", share, "--config", "min.compaction.lag.ms=86400000")
+
+    mirrors = {share: start(share) for share in ("1/2", "2/2")}
+    for (share, kafka_node), sakia_node in zip(zip(mirrors, (2, 3)), (1, 2)):
+        time.sleep(3)
+        mirrors[share].kill()
+        mirrors[share] = start(share)
+        time.sleep(2)
+        kafka.kill(kafka_node)
+        time.sleep(1)
+        cluster.kill(sakia_node)
+        time.sleep(6)
+        kafka.start(kafka_node)
+        cluster.restart(sakia_node)
+        kafka.wait_until_ready()
+        cluster.wait_for_isr(topics)
+    delete_records(source, "trimmed", 333)
+    with pytest.raises(CommandError, match="nothing was promoted"):
+        promote(cluster, source, "--all", "--timeout", 1)
+    load.stop()
+    unfinished = open_transaction(source, "transactional")
+
+    # The group has a leader epoch of the source, which is above that of some partitions of the target.
+    tools = KafkaTools(sandbox)
+
+    def consume(bootstrap, count):
+        options = ["--topic", "ordinary", "--group", "java", "--from-beginning", "--max-messages", count]
+        return tools.run("consumer.ConsoleConsumer", "--bootstrap-server", bootstrap, *options).splitlines()
+
+    values = sorted(record[1].decode() for record in read_records(source, "ordinary").values())
+    consumed = consume(source, len(values) // 3)
+    wait_until_copied(cluster, source, topics)
+    for name, isolation in itertools.product(topics.keys() - {"compacted", "trimmed"}, ISOLATION_LEVELS):
+        assert read_records(cluster.bootstrap, name, isolation) == read_records(source, name, isolation), name
+    assert "truncated" not in mirrors["1/2"].log()
+
+    promoted = promote(cluster, source, "--all")
+    assert (promoted["promoted"], promoted["aborted_transactions"]) == (sorted(topics), 1)
+    unfinished.abort_transaction(TIMEOUT)
+    for name, isolation in itertools.product(topics, ISOLATION_LEVELS):
+        copied, original = read_records(cluster.bootstrap, name, isolation), read_records(source, name, isolation)
+        if name == "compacted":
+            assert {position: copied.get(position) for position in original} == original
+            assert len(copied) < sum(watermarks(source, name, partition)[1] for partition in (0, 1))
+        else:
+            assert copied == original, name
+    assert watermarks(cluster.bootstrap, "trimmed") == watermarks(source, "trimmed")
+    assert overrides(cluster, "ordinary")["retention.ms"] == "-1"
+    assert sorted(consumed + consume(cluster.bootstrap, len(values) - len(consumed))) == values
+
+
+@pytest.fixture(scope="module")
+def clusters(module_sandbox):
+    """Apache Kafka, and a Sakia cluster with tiered storage."""
+    cluster = EmbeddedBucketCluster(module_sandbox, TIERED_CONFIG | {"remote.log.wal.storage.system.enable": "true"})
+    cluster.config["remote.log.storage.url"] = cluster.storage_url.replace("/test?", "/cold?")
+    return KafkaBroker(module_sandbox, {"log.cleaner.backoff.ms": 200}).address, cluster.start_all()
+
+
+def create(source, topic, configs=None):
+    def is_created():
+        with Connection(source) as client:
+            return client.create_topic_and_wait(topic, [[1]], configs)
+
+    # A deleted topic of the same name may still exist for a moment.
+    wait_for(f"the creation of {topic}", is_created, 30, AssertionError)
+
+
+@pytest.mark.full
+def test_new_topics_partitions_configs_and_offset_resets_are_followed(sandbox, clusters):
+    source, cluster = clusters
+    start_mirror(sandbox, source, cluster, "--regex", "grow.*", "--exclude", "growth")
+    for topic in ("growing", "growth", "other"):
+        create(source, topic, {"segment.ms": 77_000})
+    produce(source, "growing", range(10))
+    commit(source, "resetting", "growing", 1000)
+    wait_for("an offset within the copy", lambda: committed(cluster.bootstrap, "resetting")[0][0] == 10, 60, Exception)
+    commit(source, "resetting", "growing", 3)
+    wait_for("the reset", lambda: committed(cluster.bootstrap, "resetting")[0][0] == 3, 60)
+
+    changes = ["--partitions", 3, "--set", "retention.bytes=123456789", "--delete", "segment.ms"]
+    cluster.cli("topic", "alter", "growing", *changes, "--bootstrap-server", source)
+    wait_for("the new partitions", lambda: len(cluster.partitions("growing")) == 3, 60)
+    produce(source, "growing", range(5), partition=2)
+    assert promote(cluster, source, "growing")["groups"] == ["resetting"]
+    assert read_records(cluster.bootstrap, "growing") == read_records(source, "growing")
+    assert overrides(cluster, "growing") == {"retention.bytes": "123456789"}
+    assert not {"growth", "other"} & set(cluster.admin("topic", "list"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ack", ["replica", "object"])
+def test_gaps_are_copied_through_the_remote_wal_into_tiered_storage(sandbox, clusters, ack):
+    source, cluster = clusters
+    topic = f"gaps-{ack}"
+    create(source, topic, {"cleanup.policy": "compact", "segment.ms": 100, "min.cleanable.dirty.ratio": 0})
+    for round in range(12):
+        produce(source, topic, [round] if round % 3 == 0 else ["repeated"] * 5)
+        time.sleep(0.15)
+    wait_for("compaction", lambda: len(read_records(source, topic)) <= 10, 90)
+    cluster.cli("topic", "alter", topic, "--set", "cleanup.policy=delete", "--bootstrap-server", source)
+    configs = ["remote.storage.enable=true", "local.retention.ms=100", f"remote.wal.ack={ack}"]
+    start_mirror(sandbox, source, cluster, topic, "--replication-factor", 2, *(f"--config={it}" for it in configs))
+    wait_until_copied(cluster, source, [topic])
+
+    def is_tiered():
+        with cluster.connect(cluster.leader(topic)) as client:
+            return client.list_offset(topic, EARLIEST_LOCAL, version=8)["offset"] == client.end_offset(topic)
+
+    wait_for("the segments to leave the disk", is_tiered, 60)
+    assert read_records(cluster.bootstrap, topic) == read_records(source, topic)
+    assert cluster.topic_metric("replicationbytesin_total", topic) == 0
+
+
+@pytest.mark.full
+def test_deleted_offsets_are_skipped_and_end_the_transactions_that_they_ended(sandbox, clusters):
+    source, cluster = clusters
+    create(source, "lagging")
+    producer = open_transaction(source, "lagging")
+    mirror = start_mirror(sandbox, source, cluster, "lagging")
+    wait_until_copied(cluster, source, ["lagging"])
+    mirror.kill()
+    producer.commit_transaction(60)
+    produce(source, "lagging", range(3))
+    produce(source, "lagging", range(10), config={"linger.ms": 500})
+    delete_records(source, "lagging", 8)
+    mirror = start_mirror(sandbox, source, cluster, "lagging")
+    wait_for("the log start offset", lambda: watermarks(cluster.bootstrap, "lagging") == (8, 15), 60)
+    assert read_records(cluster.bootstrap, "lagging", "read_committed") == read_records(source, "lagging")
+    wait_for("a warning", lambda: "deleted offsets 1 to 7 of lagging-0" in mirror.log(), 10)
+
+
+@pytest.mark.full
+def test_quota_of_the_source_slows_the_mirror_down_without_errors(sandbox, clusters):
+    source, cluster = clusters
+    create(source, "throttled")
+    produce(source, "throttled", ["x" * 50_000] * 40)
+    cluster.cli("quota", "set", "--client-id", "slow", "--consumer-byte-rate=100kB/s", "--bootstrap-server", source)
+    properties = sandbox.write_properties("slow", {"client.id": "slow"})
+    started = time.monotonic()
+    mirror = start_mirror(sandbox, source, cluster, "throttled", "--source-config", properties)
+    wait_until_copied(cluster, source, ["throttled"])
+    assert time.monotonic() - started > 10
+    assert "warning" not in mirror.log()
+
+
+@pytest.mark.full
+def test_promotion_waits_for_a_group_that_runs_in_the_target_without_its_offsets(sandbox, clusters):
+    source, cluster = clusters
+    cluster.create_topic("moved", 1)
+    create(source, "remaining")
+    produce(source, "remaining", range(10))
+    with open_consumer(cluster.bootstrap, "split") as consumer:
+        consumer.subscribe(["moved"])
+        wait_for("the assignment", lambda: consumer.poll(0.1) or consumer.assignment(), 60)
+        commit(source, "split", "remaining", 7)
+        start_mirror(sandbox, source, cluster, "remaining")
+        wait_until_copied(cluster, source, ["remaining"])
+        with pytest.raises(CommandError, match="group split.*active members"):
+            promote(cluster, source, "remaining")
+    promote(cluster, source, "remaining")
+    assert committed(cluster.bootstrap, "split")[0][0] == 7
+
+
+@pytest.mark.full
+def test_recreated_source_stops_its_topic_and_overwrites_nothing(sandbox, clusters):
+    source, cluster = clusters
+    for topic in ("recreated", "bystander"):
+        create(source, topic)
+    produce(source, "recreated", range(5))
+    start_mirror(sandbox, source, cluster, "recreated", "bystander")
+    wait_until_copied(cluster, source, ["recreated"])
+    before = read_records(cluster.bootstrap, "recreated")
+    with Connection(source) as client:
+        client.delete_topics("recreated")
+    create(source, "recreated")
+    produce(source, "recreated", range(100, 120))
+    delete_records(source, "recreated", 10)
+    wait_for_error(cluster, "recreated", "deleted and created again")
+    with pytest.raises(CommandError, match="nothing was promoted"):
+        promote(cluster, source, "recreated")
+    produce(source, "bystander", range(5))
+    wait_until_copied(cluster, source, ["bystander"])
+    assert read_records(cluster.bootstrap, "recreated") == before
+    assert cluster.metric("sakia_mirror_stalled_partitions") >= 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("new_records", "error"), [(2, "it ends at offset 7"), (50, "another batch at offset 9")])
+def test_truncated_source_stops_its_partition_and_overwrites_nothing(sandbox, clusters, new_records, error):
+    _, cluster = clusters
+    primary = EmbeddedBucketCluster(sandbox, {"remote.log.wal.storage.system.enable": "false"}).start_all()
+    topic = f"truncated-{new_records}"
+    primary.create_topic(topic, 1, {"min.insync.replicas": 1, "unclean.leader.election.enable": "true"})
+    leader = primary.leader(topic)
+    follower = 3 - leader
+    produce(primary.bootstrap, topic, range(5))
+    primary.stop_node(follower)
+    produce(primary.address(leader), topic, range(5, 10))
+    mirror = start_mirror(sandbox, primary.bootstrap, cluster, topic)
+    wait_until_copied(cluster, primary.address(leader), [topic])
+    before = read_records(cluster.bootstrap, topic)
+
+    # The mirror keeps its position, and next sees a log that has lost its end and has grown again.
+    mirror.popen.send_signal(signal.SIGSTOP)
+    primary.kill(leader)
+    primary.start(follower)
+    primary.wait_for_leader(topic, follower, TIMEOUT)
+    produce(primary.address(follower), topic, range(100, 100 + new_records))
+    mirror.popen.send_signal(signal.SIGCONT)
+    wait_for_error(cluster, topic, error)
+    mirror.kill()
+    start_mirror(sandbox, primary.bootstrap, cluster, topic)
+    with pytest.raises(CommandError, match=error):
+        promote(cluster, primary.address(follower), topic)
+    assert read_records(cluster.bootstrap, topic) == before
+
+
+@pytest.mark.full
+def test_acls_are_copied_between_clusters_with_tls_and_sasl(sandbox):
+    primary, standby = (SecuredCluster(sandbox).start_all() for _ in range(2))
+    primary.create_topic("orders", 1)
+    for topic in ("orders", "other"):
+        primary.admin("acl", "create", "--principal", "alice", "--consumer", "--topic", topic, "--group", "read-records")
+    produce(primary.bootstrap, "orders", range(10), config=primary.client_config("admin"))
+    source = ["--source-config", primary.admin_properties]
+    alice = sandbox.write_properties("alice", standby.client_config("alice"))
+    with pytest.raises(CommandError, match="CLUSTER_AUTHORIZATION_FAILED"):
+        standby.cli("mirror", "run", *source, "--command-config", alice)
+    start_mirror(sandbox, primary.bootstrap, standby, "orders", *source, "--command-config", standby.admin_properties)
+
+    def names():
+        return {acl["resource_name"] for acl in standby.admin("acl", "list")}
+
+    wait_for("the ACLs", lambda: names() == {"orders", "read-records"}, 60)
+    standby.admin("mirror", "promote", "--all", "--yes", *source)
+    records = read_records(standby.bootstrap, "orders", config=standby.client_config("alice"))
+    assert records == read_records(primary.bootstrap, "orders", config=primary.client_config("alice"))
+    assert len(records) == 10
