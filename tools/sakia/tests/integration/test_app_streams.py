@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 
 from support.cluster import BROKERS
-from support.confluent import open_consumer, poll_until
+from support.confluent import first_offset, open_consumer
 from support.java_tools import JAVA_DIR, spawn_java
 from support.kafka_broker import KafkaBroker
 from support.mirror import promote, start_mirror
@@ -88,13 +88,6 @@ class CountChecker:
         wait_for("the counts to catch up", has_caught_up, PROGRESS_TIMEOUT)
 
 
-def first_offset(cluster, topic):
-    """Returns the offset of the first record that is left in partition 0."""
-    with open_consumer(cluster.bootstrap, "first") as consumer:
-        consumer.assign([TopicPartition(topic, 0, 0)])
-        return next(poll_until(consumer, lambda: False, 30)).offset()
-
-
 def start_application(sandbox, bootstrap, state_dir, config=None):
     config = {**STREAMS_CONFIG, "bootstrap.servers": bootstrap, "state.dir": sandbox.path / state_dir, **(config or {})}
     args = [f"{key}={value}" for key, value in config.items()]
@@ -129,7 +122,7 @@ def test_counts_are_exact_across_crashes_and_state_is_restored(sandbox):
         cluster.restart(broker)
         cluster.wait_for_isr(set(cluster.admin("topic", "list", "--internal")) - {"__remote_wal_log_metadata"})
 
-    wait_for("the changelog to be compacted", lambda: first_offset(cluster, CHANGELOG) > 0, 60)
+    wait_for("the changelog to be compacted", lambda: first_offset(cluster.bootstrap, CHANGELOG) > 0, 60)
     application.kill()
     application = start_without_state()
     time.sleep(1)
@@ -146,7 +139,8 @@ def test_application_moves_from_apache_kafka_with_its_state_dir(sandbox):
     with Connection(source) as client:
         for topic in ["lines", *OUTPUT_TOPICS]:
             client.create_topic_and_wait(topic, [[1]] * PARTITIONS)
-    start_mirror(sandbox, source, cluster)
+    # The changelog is not compacted in Sakia, so that a restoration would have much to read.
+    start_mirror(sandbox, source, cluster, "--config", "min.compaction.lag.ms=86400000")
     checker = CountChecker(sandbox, source)
 
     def produce_lines():
@@ -169,5 +163,5 @@ def test_application_moves_from_apache_kafka_with_its_state_dir(sandbox):
     produce_lines()
     checker.wait_for_progress(application)
     assert checker.seen == checker.expected
-    # The local state was still valid, so at most the markers at the end of the changelog were fetched.
-    assert cluster.topic_metric("bytesout_total", CHANGELOG) < 1000 < cluster.topic_metric("bytesin_total", CHANGELOG)
+    # The local state was still valid, so only the end of the changelog was fetched.
+    assert cluster.topic_metric("bytesout_total", CHANGELOG) * 10 < cluster.topic_metric("bytesin_total", CHANGELOG)

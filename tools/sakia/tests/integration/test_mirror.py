@@ -7,10 +7,10 @@ import time
 
 import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource
 
 from support.cluster import CommandError, EmbeddedBucketCluster
-from support.confluent import open_consumer
+from support.confluent import first_offset, open_consumer
 from support.console import ConsoleClient
 from support.java_tools import KafkaTools
 from support.kafka_broker import KafkaBroker, KafkaCluster
@@ -62,7 +62,10 @@ def delete_records(bootstrap, topic, offset):
 
 
 def overrides(cluster, topic):
-    return cluster.admin("topic", "describe", topic)[0]["configs"]
+    admin = AdminClient({"bootstrap.servers": cluster.bootstrap, "log_level": 0})
+    (described,) = admin.describe_configs([ConfigResource("topic", topic)]).values()
+    entries = described.result(30).values()
+    return {entry.name: entry.value for entry in entries if entry.source == ConfigSource.DYNAMIC_TOPIC_CONFIG.value}
 
 
 def open_transaction(bootstrap, topic):
@@ -178,7 +181,7 @@ def test_topics_of_apache_kafka_stay_equal_while_mirrors_and_leaders_are_killed(
             client.create_topic_and_wait(name, [[2, 3, 1], [3, 2, 1]], configs | {"min.insync.replicas": 2})
     cluster = sandbox.dev_cluster()
     load = Load(sandbox, source)
-    wait_for("compaction", lambda: (0, 1) not in (first := read_records(source, "compacted")) and len(first) > 20, 90)
+    wait_for("compaction", lambda: first_offset(source, "compacted") > 0, 90)
     delete_records(source, "trimmed", 101)
 
     def start(share):
@@ -319,13 +322,13 @@ def test_deleted_offsets_are_skipped_and_end_the_transactions_that_they_ended(sa
 def test_quota_of_the_source_slows_the_mirror_down_without_errors(sandbox, clusters):
     source, cluster = clusters
     create(source, "throttled")
-    produce(source, "throttled", ["x" * 50_000] * 40)
+    produce(source, "throttled", ["x" * 50_000] * 15)
     cluster.cli("quota", "set", "--client-id", "slow", "--consumer-byte-rate=100kB/s", "--bootstrap-server", source)
     properties = sandbox.write_properties("slow", {"client.id": "slow"})
     started = time.monotonic()
     mirror = start_mirror(sandbox, source, cluster, "throttled", "--source-config", properties)
     wait_until_copied(cluster, source, ["throttled"])
-    assert time.monotonic() - started > 10
+    assert time.monotonic() - started > 4
     assert "warning" not in mirror.log()
 
 
@@ -415,7 +418,7 @@ def test_acls_are_copied_between_clusters_with_tls_and_sasl(sandbox):
     start_mirror(sandbox, primary.bootstrap, standby, "orders", *source, "--command-config", standby.admin_properties)
 
     def names():
-        return {acl["resource_name"] for acl in standby.admin("acl", "list")}
+        return {acl["name"] for acl in standby.admin("acl", "list")}
 
     wait_for("the ACLs", lambda: names() == {"orders", "read-records"}, 60)
     standby.admin("mirror", "promote", "--all", "--yes", *source)

@@ -63,6 +63,13 @@ def poll_until(consumer, is_done, timeout):
             yield message
 
 
+def first_offset(bootstrap, topic):
+    """Returns the offset of the first record that is left in partition 0."""
+    with open_consumer(bootstrap, "first") as consumer:
+        consumer.assign([TopicPartition(topic, 0, 0)])
+        return next(poll_until(consumer, lambda: False, 30)).offset()
+
+
 def create_topic(cluster, topic, partitions=PARTITIONS, config=None):
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
     config = {key: str(value) for key, value in (config or {}).items()}

@@ -61,7 +61,7 @@ area.deliberate("features", "ApiVersions", r"\w+_features", entry=r"^(kraft|saki
 area.deliberate("features", "ApiVersions", "supported_features", entry=r"^(eligible|group|transaction)\.", kafka=ABSENT)
 area.deliberate("features", "ApiVersions", r"supported_features\.min_version")
 area.deliberate(
-    "additional-keys", "DescribeConfigs|CreateTopics", CONFIGS, entry=r"/(remote\.wal|preferred)\.", kafka=ABSENT
+    "additional-keys", "DescribeConfigs|CreateTopics", CONFIGS, entry=r"/(remote.wal|preferred|mirror)\.", kafka=ABSENT
 )
 area.deliberate("additional-keys", "DescribeConfigs", CONFIGS, entry="^4/1/", kafka=ABSENT)
 area.deliberate("omitted-keys", "DescribeConfigs", CONFIGS, entry=rf"^4/1/|^32/\w+/({OMITTED})\.", sakia=ABSENT)
