@@ -14,7 +14,7 @@ JAVA_DIR = REPOSITORY / "tools/sakia/tests/java"
 TOOLS_JAR = "kafka-tools-4.4.0.jar"
 CONNECT_LIBS = KAFKA_LIBS / "connect"
 CALL_TIMEOUT = 90
-JAVA = [
+JVM = [
     "java",
     "-Xmx384m",
     "-XX:+UseSerialGC",
@@ -22,9 +22,8 @@ JAVA = [
     "-Dfile.encoding=UTF-8",
     "-Dstdout.encoding=UTF-8",
     f"-Dlog4j2.configurationFile={JAVA_DIR / 'log4j2.xml'}",
-    "-cp",
-    f"{KAFKA_LIBS}/*",
 ]
+JAVA = [*JVM, "-cp", f"{KAFKA_LIBS}/*"]
 JAVA_VARIABLES = {"LC_ALL": "C.UTF-8", "JAVA_TOOL_OPTIONS": ""}
 
 
