@@ -26,6 +26,7 @@ def pytest_addoption(parser):
     group.addoption("--without-io-uring", action="store_true", help="deny io_uring, so that Sakia falls back to epoll")
     group.addoption("--seed", type=int, help="seed for randomized faults and fuzzing")
     group.addoption("--kafka", metavar="HOST:PORT", help="use this single-node Apache Kafka instead of starting one")
+    group.addoption("--karapace", metavar="PYTHON", help="also test the Karapace that this interpreter can import")
     group.addoption("--scenarios", metavar="REGEX", help="run only the differential scenarios whose names match")
 
 
@@ -49,6 +50,8 @@ def is_selected(item, options):
     exclusive = {"kill_rounds": options.kill_rounds, "soak": options.soak_minutes, "soak_case": options.soak_cases}
     if any(exclusive.values()):
         return any(exclusive.get(marker) for marker in markers)
+    if "karapace" in markers:
+        return bool(options.karapace)
     return not markers & {"soak", "soak_case_only"} and (options.full or "full" not in markers)
 
 
