@@ -3,7 +3,7 @@
 import json
 import urllib.request
 
-from support.java_tools import spawn_java
+from support.java_tools import spawn_connect
 from support.pages import code_block
 from support.process import START_TIMEOUT
 from support.wait import wait_for
@@ -36,7 +36,7 @@ class Worker:
         )
 
     def start(self):
-        self.process = spawn_java(self.sandbox, "org.apache.kafka.connect.cli.ConnectDistributed", self.properties)
+        self.process = spawn_connect(self.sandbox, "org.apache.kafka.connect.cli.ConnectDistributed", self.properties)
         self.wait_for("the worker to start", lambda: self.call("GET", "/health")["status"] == "healthy")
 
     def call(self, method, path, body=None):

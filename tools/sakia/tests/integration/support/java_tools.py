@@ -56,8 +56,7 @@ def spawn_connect(sandbox, main_class, *args):
             f"Kafka Connect is missing: mvn -f {JAVA_DIR / 'connect-pom.xml'} "
             f"dependency:copy-dependencies -DoutputDirectory={CONNECT_LIBS}"
         )
-    # The last class path on the command line applies.
-    command = [*JAVA, "-cp", f"{CONNECT_LIBS}/*", main_class, *args]
+    command = [*JVM, "-cp", f"{CONNECT_LIBS}/*", main_class, *args]
     return sandbox.spawn(main_class.rsplit(".", 1)[-1], command, JAVA_VARIABLES, subprocess.DEVNULL)
 
 
