@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn rewritten_source_is_told_from_compacted_source() {
+    fn comparison_distinguishes_other_records_from_compacted_ones() {
         let header = |bytes: Bytes| BatchHeader::parse(&bytes).unwrap();
         let copy = header(batch(10, 3, b"a"));
         let cases = [

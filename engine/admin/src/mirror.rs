@@ -43,6 +43,8 @@ pub struct PartitionMirror {
     /// The number of offsets that remain to be copied.
     pub lag: Option<i64>,
     pub error: Option<String>,
+    /// Whether `source_end_offset` may be old, so that `lag` is only a lower bound.
+    pub is_stale: bool,
     #[serde(skip)]
     start_offset: Option<i64>,
 }
@@ -58,12 +60,13 @@ impl PartitionMirror {
             (Some(_), None) => MirrorCondition::Copying,
             (Some(_), Some(_)) => MirrorCondition::Failing,
         };
+        let is_stale = source_end_offset.is_none() && condition != MirrorCondition::Copying;
         let reported = leader.map(|leader| leader.mirror_source_end_offset).filter(|offset| *offset >= 0);
         let source_end_offset = source_end_offset.or(reported);
         let end_offset = leader.map(|leader| leader.high_watermark);
         let lag = source_end_offset.zip(end_offset).map(|(source, copy)| (source - copy).max(0));
         let start_offset = leader.map(|leader| leader.log_start_offset);
-        Self { partition, condition, end_offset, source_end_offset, lag, error, start_offset }
+        Self { partition, condition, end_offset, source_end_offset, lag, error, is_stale, start_offset }
     }
 }
 
@@ -86,7 +89,8 @@ impl TopicMirror {
         let conditions = partitions.iter().map(|partition| partition.condition);
         let promoting = (state == MirrorState::Promoting).then_some(MirrorCondition::Promoting);
         let condition = conditions.chain(promoting).max().unwrap_or(MirrorCondition::NotRunning);
-        let lag: Total = partitions.iter().map(|partition| partition.lag).collect();
+        let mut lag: Total = partitions.iter().map(|partition| partition.lag).collect();
+        lag.is_partial |= partitions.iter().any(|partition| partition.is_stale);
         let copied: Total = partitions.iter().map(|it| Some(it.end_offset? - it.start_offset?)).collect();
         let share = |(lag, copied)| if lag == 0 { 1.0 } else { copied as f64 / (copied as f64 + lag as f64) };
         let progress = lag.exact().zip(copied.exact()).map(share);
@@ -127,8 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn old_report_keeps_its_lag_but_not_its_error() {
+    fn old_report_gives_a_lower_bound_of_the_lag_and_no_error() {
         let old = topic(&[Some(leader(40, 60_000, Some("unreachable")))]);
-        assert_eq!((old.condition, old.lag.exact(), old.error), (MirrorCondition::NotRunning, Some(60), None));
+        assert_eq!((old.condition, old.error, old.progress), (MirrorCondition::NotRunning, None, None));
+        assert_eq!(old.lag, Total { value: Some(60), is_partial: true });
     }
 }

@@ -14,7 +14,7 @@ pub enum MirrorState {
     None,
     /// Only a mirror, so that every offset is that of the source.
     Mirroring,
-    /// Only whoever ends the transactions that the source has left open.
+    /// Only markers, which end the transactions that the source has left open.
     Promoting,
 }
 

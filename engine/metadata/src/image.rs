@@ -58,7 +58,7 @@ pub struct Image {
     /// Each broker's partition of `__remote_wal_log_metadata`. An unregistered broker keeps it until a new broker needs
     /// one (R24).
     pub metadata_partitions: BTreeMap<BrokerId, PartitionIndex>,
-    /// The end of the producer IDs that have been allocated. See [`Self::future_producer_ids`].
+    /// The end of the producer IDs that have been allocated. See [`crate::producer_ids`].
     pub next_producer_id: i64,
     /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16). A
     /// stream gets its entry with its first WAL epoch, or when it replaces another one (R31).

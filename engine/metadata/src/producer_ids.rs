@@ -14,14 +14,12 @@ const FIRST_ID_MIN: i64 = 1 << 51;
 /// More IDs than a cluster issues in its lifetime: a thousand per second for two years.
 const LIFETIME_IDS: i64 = 1 << 36;
 
-impl Image {
-    /// Returns the producer IDs that the controller will allocate next.
-    pub fn future_producer_ids(&self) -> Range<i64> {
-        // The cluster ID is not used, because operators can give two clusters the same one.
-        let random = self.incarnation.as_bytes().last_chunk().copied().map_or(0, i64::from_be_bytes);
-        let first = self.next_producer_id.max(FIRST_ID_MIN + random.rem_euclid(FIRST_ID_MIN));
-        first..first.saturating_add(LIFETIME_IDS)
-    }
+/// Returns the producer IDs that the controller will allocate next.
+pub fn future_producer_ids(image: &Image) -> Range<i64> {
+    // The cluster ID is not used, because operators can give two clusters the same one.
+    let random = image.incarnation.as_bytes().last_chunk().copied().map_or(0, i64::from_be_bytes);
+    let first = image.next_producer_id.max(FIRST_ID_MIN + random.rem_euclid(FIRST_ID_MIN));
+    first..first.saturating_add(LIFETIME_IDS)
 }
 
 #[cfg(test)]
@@ -36,7 +34,7 @@ mod tests {
             let mut image = Image::default();
             image.incarnation = Uuid::from_bytes([byte; 16]);
             image.next_producer_id = next_producer_id;
-            image.future_producer_ids()
+            future_producer_ids(&image)
         };
         assert!(image(1, 0).start >= FIRST_ID_MIN && image(1, 0).end < image(2, 0).start);
         assert!(image(0xff, 0).end < 1 << 53);

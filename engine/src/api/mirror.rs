@@ -10,7 +10,7 @@ use bytes::Bytes;
 use sakia_io::{OneshotReceiver, maybe_yield, now};
 use sakia_log::AppendOrigin;
 use sakia_log::limits::PRODUCED_BATCH_BYTES_MAX;
-use sakia_metadata::Image;
+use sakia_metadata::producer_ids::future_producer_ids;
 use sakia_network::connection::Request;
 use sakia_network::handler_memory::ELEMENT_BYTES;
 use sakia_protocol::api::error::ErrorCode;
@@ -75,7 +75,7 @@ async fn dispatch(
     receivers: &mut Vec<OneshotReceiver<Vec<AppendResult>>>,
 ) -> Result<(), PartitionError> {
     let key = resolve(context, entry.topic_id, entry.partition_index).map_err(PartitionError::code)?;
-    let future_ids = context.replicas.with_image(Image::future_producer_ids);
+    let future_ids = context.replicas.with_image(future_producer_ids);
     let mut records = entry.records;
     // This also ensures that the batches are those that were counted.
     let end = headers(&records).finish();

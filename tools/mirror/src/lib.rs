@@ -28,7 +28,8 @@ use std::time::Duration;
 
 use sakia_client::{Bootstrap, ClientError, ClusterClient};
 
-pub use promote::{Promotion, PromotionError, Readiness};
+pub use offsets::CopiedGroups;
+pub use promote::{Promotion, Readiness};
 pub use run::{Mirror, MirrorConfig, MirrorSummary};
 pub use selection::{NamePattern, Share, TopicSelection};
 pub use target::status;
@@ -36,6 +37,21 @@ pub use topics::TopicOptions;
 
 /// The suffix makes Sakia name the true leaders instead of relays, which do not accept mirrored batches.
 const CLIENT_ID: &str = "sakia-mirror-admin";
+
+#[derive(Debug, thiserror::Error)]
+pub enum MirrorError {
+    /// A request to the target has failed.
+    #[error(transparent)]
+    Target(#[from] ClientError),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<position::CopyError> for MirrorError {
+    fn from(error: position::CopyError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
 
 /// Clients of the two clusters.
 struct Clusters {

@@ -8,6 +8,7 @@ use sakia_client::{BrokerAddress, ClientError, ClusterClient, CommittedOffset, C
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::list_groups::ListedGroup;
 
+use crate::position::CopyError;
 use crate::{Clusters, NamePattern};
 
 #[derive(Default)]
@@ -20,9 +21,13 @@ pub(crate) struct OffsetSync {
 
 /// The outcome of one pass.
 #[derive(Default)]
-pub(crate) struct CopiedGroups {
-    /// The groups that have offsets for the partitions, each with whether it has members in the source.
-    pub(crate) groups: BTreeMap<String, bool>,
+pub struct CopiedGroups {
+    /// The groups that have offsets for the partitions.
+    pub groups: BTreeSet<String>,
+    /// Those of them that have members in the source.
+    pub active: BTreeSet<String>,
+    /// Those of them that keep a higher offset, which a consumer has committed in the target.
+    pub ahead: BTreeSet<String>,
     pub(crate) problems: BTreeSet<String>,
 }
 
@@ -48,33 +53,28 @@ impl OffsetSync {
         if result.problems.is_empty() {
             self.copied.retain(|name, _| groups.contains_key(name));
         }
-        for (name, group) in groups {
-            match self.copy_group(clusters, &name, ends) {
-                Ok(false) => {}
-                Ok(true) => {
-                    result.groups.insert(name, !["", "Empty", "Dead"].contains(&&*group.group_state));
-                }
-                Err(error) => {
-                    result.problems.insert(format!("failed to copy the offsets of group {name}: {error}"));
-                }
+        for group in groups.into_values() {
+            if let Err(error) = self.copy_group(clusters, &group, ends, &mut result) {
+                result.problems.insert(format!("failed to copy the offsets of group {}: {error}", group.group_id));
             }
         }
         result
     }
 
-    /// Returns whether the group has offsets for the partitions.
     fn copy_group(
         &mut self,
         clusters: &mut Clusters,
-        group: &str,
+        listed: &ListedGroup,
         ends: &PartitionOffsets,
-    ) -> Result<bool, ClientError> {
-        let mut originals = committed(&mut clusters.source, group)?;
+        result: &mut CopiedGroups,
+    ) -> Result<(), CopyError> {
+        let group = listed.group_id.as_str();
+        let mut originals = committed(&mut clusters.source, group).map_err(|error| CopyError::at_source(&error))?;
         originals.retain(|partition, _| ends.contains_key(partition));
         if originals.is_empty() {
-            return Ok(false);
+            return Ok(());
         }
-        let copies = committed(&mut clusters.target, group)?;
+        let copies = committed(&mut clusters.target, group).map_err(|error| CopyError::at_target(&error))?;
         let copied = self.copied.entry(group.to_owned()).or_default();
         let commits = originals.iter().filter_map(|(partition, original)| {
             let may_rewind = self.is_final || copied.get(partition).is_some_and(|earlier| original.offset < *earlier);
@@ -86,13 +86,23 @@ impl OffsetSync {
         if !commits.is_empty() {
             let has_members = |code| matches!(code, ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress);
             match clusters.target.on_coordinator(group, |client| client.commit_offsets_with_metadata(group, &commits)) {
-                // The group runs in the target. That matters only if it is about to need these offsets.
-                Err(error) if error.code().is_some_and(has_members) && !(self.is_final && is_behind) => {}
-                result => result?,
+                Err(error) if !error.code().is_some_and(has_members) => return Err(CopyError::at_target(&error)),
+                // Members matter only if the group is about to need these offsets.
+                Err(_) if self.is_final && is_behind => {
+                    return Err(CopyError::Failed("it has active members in the target; stop them first".to_owned()));
+                }
+                _ => {}
             }
         }
+        let is_ahead = originals.iter().any(|(partition, original)| {
+            !commits.contains_key(partition) && copies.get(partition).is_some_and(|copy| copy.offset > original.offset)
+        });
+        let is_active = !["", "Empty", "Dead"].contains(&listed.group_state.as_str());
+        result.groups.insert(group.to_owned());
+        result.ahead.extend(is_ahead.then(|| group.to_owned()));
+        result.active.extend(is_active.then(|| group.to_owned()));
         copied.extend(originals.into_iter().map(|(partition, original)| (partition, original.offset)));
-        Ok(true)
+        Ok(())
     }
 }
 

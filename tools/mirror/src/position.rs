@@ -31,7 +31,9 @@ pub(crate) enum CopyError {
 
 impl CopyError {
     pub(crate) fn at_source(error: &ClientError) -> Self {
-        Self::Failed(format!("source: {error}"))
+        // The client's advice names the options of the target.
+        let text = error.to_string().replace("--profile or --command-config", "--source-profile or --source-config");
+        Self::Failed(format!("source: {text}"))
     }
 
     pub(crate) fn at_target(error: &ClientError) -> Self {
@@ -62,7 +64,7 @@ pub(crate) fn locate(clusters: &mut Clusters, partitions: &BTreeSet<TopicPartiti
             let Position { source, copy, .. } = position;
             let name = partition_name(partition);
             let ends = format!("it ends at offset {}, and the copy at {}", source.end, copy.end);
-            return Err(CopyError::Diverged(format!("the source of {name} was truncated: {ends}")));
+            return Err(CopyError::Diverged(format!("the source of {name} was truncated or recreated: {ends}")));
         }
         Ok(position)
     };

@@ -15,10 +15,10 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 use sakia_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 
-use crate::offsets::OffsetSync;
+use crate::offsets::{CopiedGroups, OffsetSync};
 use crate::position::{CopyError, Position, locate, on_each};
 use crate::target::{LeaderState, TargetTopics, describe_topics, partitions_of, selected_topics, source_identity};
-use crate::{Clusters, NamePattern, TopicSelection, connect_to_source, connect_to_target, target};
+use crate::{Clusters, MirrorError, NamePattern, TopicSelection, connect_to_source, connect_to_target, target};
 
 /// How long the source must have received no records, as a sign that its producers have stopped.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
@@ -27,20 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a request is repeated while leaders or coordinators change.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Debug, thiserror::Error)]
-pub enum PromotionError {
-    #[error(transparent)]
-    Client(#[from] ClientError),
-    #[error("{0}")]
-    Failed(String),
-}
-
-impl From<CopyError> for PromotionError {
-    fn from(error: CopyError) -> Self {
-        Self::Failed(error.to_string())
-    }
-}
 
 /// What keeps the copies from being complete.
 #[derive(Default, Debug)]
@@ -67,7 +53,7 @@ pub struct Promotion {
     client: ClusterClient,
     selection: TopicSelection,
     topics: TargetTopics,
-    /// The clients for the steps that involve the source, from [`Self::wait_until_copied`] on.
+    /// The clients for the steps that involve the source, from [`Self::connect`] on.
     clusters: Option<Clusters>,
 }
 
@@ -76,16 +62,9 @@ impl Promotion {
     ///
     /// # Errors
     /// Fails if the target is unreachable, or does not have a topic that was selected by name.
-    pub fn new(target: &Bootstrap, selection: TopicSelection) -> Result<Self, PromotionError> {
-        let mut client = connect_to_target(target, RETRY_TIMEOUT)?;
-        let mut topics = describe_topics(&mut client, &selection)?;
-        if let Some(name) = selection.names.iter().find(|name| selection.contains(name) && !topics.contains_key(*name))
-        {
-            return Err(PromotionError::Failed(format!(
-                "the target has no topic {name}; `sakia mirror status` lists the mirrored ones"
-            )));
-        }
-        topics.retain(|_, topic| topic.state != MirrorState::None);
+    pub fn new(target: &Bootstrap, selection: TopicSelection) -> Result<Self, MirrorError> {
+        let mut client = target::connect_checked(target, RETRY_TIMEOUT)?;
+        let topics = target::mirrored_topics(&mut client, &selection)?;
         Ok(Self { target: target.clone(), client, selection, topics, clusters: None })
     }
 
@@ -93,18 +72,18 @@ impl Promotion {
         self.topics.keys().cloned().collect()
     }
 
-    /// Waits until the copies are complete and the source is quiet, or until `timeout`. It changes nothing.
-    ///
-    /// # Errors
-    /// Fails if the source is unreachable at the start.
-    pub fn wait_until_copied(
-        &mut self,
-        source: &Bootstrap,
-        timeout: Duration,
-        mut on_progress: impl FnMut(&Readiness),
-    ) -> Result<Readiness, PromotionError> {
+    /// Connects to the source. Without it, nothing is checked and no offsets are copied.
+    pub fn connect(&mut self, source: &Bootstrap) -> Result<(), MirrorError> {
         let source = connect_to_source(source, RETRY_TIMEOUT).map_err(|error| CopyError::at_source(&error))?;
         self.clusters = Some(Clusters { source, target: connect_to_target(&self.target, RETRY_TIMEOUT)? });
+        Ok(())
+    }
+
+    /// Waits until the copies are complete and the source is quiet, or until `timeout`. It changes nothing.
+    pub fn wait_until_copied(&mut self, timeout: Duration, mut on_progress: impl FnMut(&Readiness)) -> Readiness {
+        if self.clusters.is_none() {
+            return Readiness::default();
+        }
         let mut last_change = (Vec::new(), Instant::now());
         let mut deadline = None;
         loop {
@@ -115,12 +94,12 @@ impl Promotion {
             }
             let is_quiet = checked_at >= last_change.1 + QUIET_PERIOD;
             if readiness.is_final || (is_quiet && readiness.missing.is_empty()) {
-                return Ok(readiness);
+                return readiness;
             }
             // The time counts from the end of the first check, which can be slow.
             if checked_at >= *deadline.get_or_insert(Instant::now() + timeout.max(2 * QUIET_PERIOD)) {
                 readiness.missing.extend((!is_quiet).then(|| "the source is still receiving records".to_owned()));
-                return Ok(readiness);
+                return readiness;
             }
             on_progress(&readiness);
             thread::sleep(POLL_INTERVAL);
@@ -153,7 +132,7 @@ impl Promotion {
             let Some(source) = sources.get(name.as_str()).filter(|it| source_identity(&metadata, it) == copy.source)
             else {
                 readiness.is_final = true;
-                readiness.missing.insert(format!("the source does not have the topic from which {name} was copied"));
+                readiness.missing.insert(explain_missing_source(name, &copy.source, metadata.cluster_id.as_deref()));
                 continue;
             };
             let count = source.partitions.len();
@@ -184,28 +163,26 @@ impl Promotion {
         Ok(())
     }
 
-    /// Copies the log start offsets and the committed offsets for the last time. Returns the groups that have offsets,
-    /// each with whether it still has members in the source.
+    /// Copies the log start offsets and the committed offsets for the last time.
     ///
     /// # Errors
     /// Fails if any of them cannot be copied. The topics are still being mirrored then.
-    pub fn copy_offsets(
-        &mut self,
-        readiness: &Readiness,
-        groups: &NamePattern,
-    ) -> Result<BTreeMap<String, bool>, PromotionError> {
-        let Some(clusters) = &mut self.clusters else { return Ok(BTreeMap::new()) };
+    pub fn copy_offsets(&mut self, readiness: &Readiness, groups: &NamePattern) -> Result<CopiedGroups, MirrorError> {
+        let Some(clusters) = &mut self.clusters else { return Ok(CopiedGroups::default()) };
         let positions = || readiness.positions.iter();
         let ends: PartitionOffsets = positions().map(|(partition, it)| (partition.clone(), it.copy.end)).collect();
         let mut copied = OffsetSync::for_promotion().run(clusters, groups, &ends);
         let behind = positions().filter(|(_, it)| it.source.start > it.copy.start);
         let starts = behind.map(|(partition, it)| (partition.clone(), it.source.start.min(it.copy.end))).collect();
         clusters.target.delete_records(&starts).complete()?;
-        copied.problems.pop_first().map_or(Ok(copied.groups), |problem| Err(PromotionError::Failed(problem)))
+        match copied.problems.pop_first() {
+            Some(problem) => Err(MirrorError::Failed(problem)),
+            None => Ok(copied),
+        }
     }
 
     /// Fences the mirrors, and returns what the source has received since it was last checked.
-    pub fn fence(&mut self) -> Result<BTreeSet<String>, PromotionError> {
+    pub fn fence(&mut self) -> Result<BTreeSet<String>, MirrorError> {
         let promoting = BTreeMap::from([(MIRROR_STATE.to_owned(), Some(MirrorState::Promoting.name().to_owned()))]);
         for (name, _) in self.topics.iter().filter(|(_, topic)| topic.state == MirrorState::Mirroring) {
             self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(name, &promoting)))?;
@@ -233,7 +210,7 @@ impl Promotion {
     }
 
     /// Aborts the open transactions, and makes the topics writable. Returns the number of markers that it has written.
-    pub fn finish(mut self) -> Result<usize, PromotionError> {
+    pub fn finish(mut self) -> Result<usize, MirrorError> {
         let queries = partitions_of(&self.topics).into_iter().map(|partition| (partition, ())).collect();
         let abort = |client: &mut Client, partition: &TopicPartition, (): &()| abort_transactions(client, partition);
         let aborted =
@@ -243,6 +220,17 @@ impl Promotion {
             self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(name, &removals)))?;
         }
         Ok(aborted)
+    }
+}
+
+/// Says why the source's metadata lacks the topic that has this value of `mirror.source`.
+fn explain_missing_source(topic: &str, identity: &str, cluster_id: Option<&str>) -> String {
+    let expected = identity.rsplit_once('/').map_or(identity, |(cluster_id, _)| cluster_id);
+    match cluster_id.unwrap_or_default() {
+        actual if actual == expected => {
+            format!("the source has deleted or recreated {topic}, or this user may not describe it")
+        }
+        actual => format!("{topic} was copied from the cluster {expected}, but the source is {actual}"),
     }
 }
 

@@ -17,8 +17,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{panic, slice};
 
-use sakia_client::{Bootstrap, Client, ClientError, ClusterClient, PartitionOffsets, topic_names};
-use sakia_protocol::messages::describe_replicas::DescribeReplicasRequest;
+use sakia_client::{Bootstrap, ClientError, ClusterClient, PartitionOffsets, topic_names};
 use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 
 use crate::acls::AclSync;
@@ -28,7 +27,10 @@ use crate::position::CopyError;
 use crate::progress::{PartitionProgress, SharedState};
 use crate::target::LeaderState;
 use crate::topics::{self, MirroredTopic};
-use crate::{Clusters, NamePattern, Share, TopicOptions, TopicSelection, connect_to_source, connect_to_target, target};
+use crate::{
+    Clusters, MirrorError, NamePattern, Share, TopicOptions, TopicSelection, connect_to_source, connect_to_target,
+    target,
+};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -86,16 +88,15 @@ impl Mirror {
     /// # Errors
     /// Fails if a cluster is unreachable, or if the target is not Sakia or does not allow this user to mirror. Later
     /// failures are retried forever.
-    pub fn start(config: MirrorConfig) -> Result<Self, ClientError> {
-        connect_to_source(&config.source, Duration::ZERO)?.refresh(Some(&[]))?;
-        connect_to_target(&config.target, Duration::ZERO)?.on_any_broker(|client| {
-            // Apache Kafka would close the connection without a reason.
-            if !is_sakia(client)? {
-                let address = client.address();
-                return Err(ClientError::InvalidArgument(format!("the target must be Sakia, but {address} is not")));
-            }
-            target::heartbeat(client, &[])
-        })?;
+    pub fn start(config: MirrorConfig) -> Result<Self, MirrorError> {
+        let mut target = target::connect_checked(&config.target, Duration::ZERO)?;
+        target.on_any_broker(|client| target::heartbeat(client, &[]))?;
+        let source = connect_to_source(&config.source, Duration::ZERO).and_then(|mut source| source.refresh(Some(&[])));
+        let source = source.map_err(|error| CopyError::at_source(&error))?;
+        let own = target.refresh(Some(&[]))?;
+        if source.cluster_id == own.cluster_id && source.brokers.iter().any(|broker| own.brokers.contains(broker)) {
+            return Err(MirrorError::Failed("the source and the target are the same cluster".to_owned()));
+        }
         let (sender, messages) = mpsc::sync_channel(MESSAGES_MAX);
         let context =
             Arc::new(MirrorContext { config, shared: SharedState::new(sender), copied_bytes: AtomicUsize::new(0) });
@@ -112,7 +113,7 @@ impl Mirror {
         if context.config.copies_acls {
             threads.push(spawn("acls", &context, |context| {
                 let mut sync = AclSync::default();
-                let describe = |error| format!("failed to copy ACLs, which --no-acls would skip: {error}");
+                let describe = |error| format!("failed to copy ACLs: {error}");
                 context.run_sync_loop(|it| sync.run(it, &context.shared).err().map(describe).into_iter().collect());
             }));
         }
@@ -188,14 +189,6 @@ impl ProblemLog {
     }
 }
 
-fn is_sakia(client: &mut Client) -> Result<bool, ClientError> {
-    let request = DescribeReplicasRequest { topics: Some(Vec::new()), ..DescribeReplicasRequest::default() };
-    match client.describe_replicas(&request) {
-        Err(ClientError::Unsupported { .. }) => Ok(false),
-        described => described.map(|_| true),
-    }
-}
-
 fn spawn(
     name: &str,
     context: &Arc<MirrorContext>,
@@ -221,6 +214,7 @@ fn run_topic_loop(context: &Arc<MirrorContext>) {
     let mut problems = ProblemLog::default();
     let mut inboxes: BTreeMap<CopierId, Inbox> = BTreeMap::new();
     let mut copiers = Vec::new();
+    let mut skipped = BTreeSet::new();
     let mut had_changed = false;
     loop {
         let synced = context
@@ -230,6 +224,11 @@ fn run_topic_loop(context: &Arc<MirrorContext>) {
         match synced {
             Ok(sync) => {
                 problems.report(sync.problems, shared);
+                let newly_skipped = sync.skipped.difference(&skipped);
+                newly_skipped.for_each(|name| {
+                    shared.log(format!("skipping {name}, which was promoted or created in the target"))
+                });
+                skipped = sync.skipped;
                 let assignments = assign(context, sync.topics);
                 inboxes.retain(|id, _| assignments.contains_key(id));
                 for (id, assignment) in assignments {

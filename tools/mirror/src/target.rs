@@ -20,7 +20,8 @@ use sakia_protocol::messages::mirror_append::{MirrorAppendRequest, MirroredRecor
 use sakia_protocol::messages::mirror_heartbeat::{MirrorHeartbeatRequest, MirrorReport};
 use sakia_protocol::transaction::{TxnMarker, TxnProducer, TxnResult};
 
-use crate::{TopicSelection, connect_to_source, connect_to_target};
+use crate::position::CopyError;
+use crate::{MirrorError, TopicSelection, connect_to_source, connect_to_target};
 
 /// A topic of the target, which may or may not be mirrored.
 #[derive(Clone, Debug)]
@@ -58,6 +59,31 @@ pub(crate) fn source_identity(metadata: &MetadataResponse, topic: &MetadataRespo
     format!("{}/{}", metadata.cluster_id.as_deref().unwrap_or_default(), topic.topic_id)
 }
 
+/// Connects to the target, and checks that it is Sakia.
+pub(crate) fn connect_checked(target: &Bootstrap, retry_timeout: Duration) -> Result<ClusterClient, ClientError> {
+    let mut client = connect_to_target(target, retry_timeout)?;
+    let request = DescribeReplicasRequest { topics: Some(Vec::new()), ..DescribeReplicasRequest::default() };
+    match client.on_any_broker(|client| client.describe_replicas(&request)) {
+        Err(ClientError::Unsupported { address, .. }) => Err(ClientError::InvalidArgument(format!(
+            "the target must be Sakia, but {address} is not; --bootstrap-server names the target, and --source the source"
+        ))),
+        described => described.map(|_| client),
+    }
+}
+
+/// Returns the selected topics that are mirrored or being promoted. Fails if the target lacks one that is named.
+pub(crate) fn mirrored_topics(
+    target: &mut ClusterClient,
+    selection: &TopicSelection,
+) -> Result<TargetTopics, MirrorError> {
+    let mut topics = describe_topics(target, selection)?;
+    if let Some(name) = selection.names.iter().find(|name| selection.contains(name) && !topics.contains_key(*name)) {
+        return Err(MirrorError::Failed(format!("the target has no topic {name}")));
+    }
+    topics.retain(|_, topic| topic.state != MirrorState::None);
+    Ok(topics)
+}
+
 /// Refreshes the metadata of the target, and returns its selected topics.
 pub(crate) fn describe_topics(
     target: &mut ClusterClient,
@@ -86,13 +112,13 @@ pub fn status(
     target: &Bootstrap,
     source: Option<&Bootstrap>,
     selection: &TopicSelection,
-) -> Result<Vec<TopicMirror>, ClientError> {
-    let mut target = connect_to_target(target, Duration::ZERO)?;
-    let mut topics = describe_topics(&mut target, selection)?;
-    topics.retain(|_, topic| topic.state != MirrorState::None);
+) -> Result<Vec<TopicMirror>, MirrorError> {
+    let mut target = connect_checked(target, Duration::ZERO)?;
+    let topics = mirrored_topics(&mut target, selection)?;
     let queries = partitions_of(&topics).into_iter().map(|partition| (partition, ())).collect();
     let leaders = target.on_leaders(&queries, describe_leaders).values;
-    let source_ends = source.map(|source| source_ends(source, &topics)).transpose()?.unwrap_or_default();
+    let source_ends = source.map(|source| source_ends(source, &topics)).transpose();
+    let source_ends = source_ends.map_err(|error| CopyError::at_source(&error))?.unwrap_or_default();
     let summaries = topics.iter().map(|(name, topic)| {
         let partitions = partitions_of([(name, topic)]).into_iter().map(|partition| {
             PartitionMirror::new(partition.1, leaders.get(&partition), source_ends.get(&partition).copied())

@@ -54,6 +54,8 @@ pub(crate) struct MirroredTopic {
 pub(crate) struct TopicSync {
     pub(crate) topics: BTreeMap<String, MirroredTopic>,
     pub(crate) problems: BTreeSet<String>,
+    /// The topics that the target has without mirroring them.
+    pub(crate) skipped: BTreeSet<String>,
     /// Whether the target was changed, so that another pass will soon find more to copy.
     pub(crate) has_changed: bool,
 }
@@ -104,12 +106,15 @@ pub(crate) fn sync(
 
     let mut sync = TopicSync::default();
     let missing = selection.names.iter().filter(|name| !sources.contains_key(name.as_str()));
-    sync.problems.extend(missing.map(|name| format!("the source has no topic {name} that can be mirrored")));
+    sync.problems.extend(missing.map(|name| format!("the source has no topic {name} that this user may describe")));
+    if sources.is_empty() && selection.names.is_empty() {
+        sync.problems.insert("the source has no matching topic that this user may describe".to_owned());
+    }
     let cluster_prefix = format!("{}/", metadata.cluster_id.as_deref().unwrap_or_default());
     for (name, copy) in
         mirrored.filter(|(name, it)| it.source.starts_with(&cluster_prefix) && !sources.contains_key(name.as_str()))
     {
-        let message = format!("the source no longer has the topic {name}; promote or delete its copy");
+        let message = format!("the source has deleted {name}, or this user may no longer describe it");
         sync.topics.insert(name.clone(), stopped(copy, CopyError::Failed(message)));
     }
     for (name, source) in sources {
@@ -126,7 +131,7 @@ pub(crate) fn sync(
             continue;
         };
         if copy.state != MirrorState::Mirroring {
-            sync.problems.insert(format!("skipping {name}, which was promoted or created in the target"));
+            sync.skipped.insert(name.to_owned());
         } else if !copy.source.starts_with(&cluster_prefix) {
             sync.problems.insert(format!("skipping {name}, which the target mirrors from another cluster"));
         } else if copy.source != identity {

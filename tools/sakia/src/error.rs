@@ -4,6 +4,7 @@ use std::fmt;
 
 use sakia_bench::error::BenchError;
 use sakia_client::ClientError;
+use sakia_mirror::MirrorError;
 
 /// An error with a one-line message for the user.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +25,15 @@ impl From<ClientError> for CliError {
         match error {
             ClientError::InvalidArgument(reason) => Self::Invalid(reason),
             error => Self::failed(error),
+        }
+    }
+}
+
+impl From<MirrorError> for CliError {
+    fn from(error: MirrorError) -> Self {
+        match error {
+            MirrorError::Target(error) => error.into(),
+            MirrorError::Failed(reason) => Self::Failed(reason),
         }
     }
 }

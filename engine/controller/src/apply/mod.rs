@@ -27,6 +27,7 @@ mod tests;
 use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{ControllerActivated, Event, PartitionChanged, ProducerIdsAllocated};
 use sakia_metadata::image::{Image, PartitionImage};
+use sakia_metadata::producer_ids::future_producer_ids;
 use sakia_protocol::ids::{BrokerEpoch, ControllerEpoch, LeaderEpoch, MetadataIndex};
 
 use crate::command::{ActivateController, AllocateProducerIds, BeginIncarnation, Command, Proposal};
@@ -148,7 +149,7 @@ fn begin_incarnation(image: &Image, command: &BeginIncarnation) -> Result<Vec<Ev
     events.push(Event::ProducerIdsAllocated(ProducerIdsAllocated {
         broker: controller,
         broker_epoch: BrokerEpoch::ZERO,
-        first: image.future_producer_ids().start,
+        first: future_producer_ids(image).start,
         count: PRODUCER_ID_BLOCK * i64::from(LOST_EPOCHS_MAX),
     }));
     events.extend(image.partitions().map(|(key, before)| {
@@ -164,7 +165,7 @@ fn begin_incarnation(image: &Image, command: &BeginIncarnation) -> Result<Vec<Ev
 fn allocate_producer_ids(image: &Image, command: &AllocateProducerIds) -> Result<Vec<Event>, CommandError> {
     let &AllocateProducerIds { broker, broker_epoch } = command;
     brokers::require_broker(image, broker, broker_epoch)?;
-    let first = image.future_producer_ids().start;
+    let first = future_producer_ids(image).start;
     let block = ProducerIdsAllocated { broker, broker_epoch, first, count: PRODUCER_ID_BLOCK };
     Ok(vec![block.into()])
 }

@@ -203,7 +203,7 @@ fn new_incarnation_skips_epochs_and_producer_ids_that_may_have_been_issued() {
     let after = Uuid::from_bytes([77; 16]);
     let old = cluster.leader_epoch();
     let leader = cluster.leader();
-    let producer_id = cluster.image.next_producer_id;
+    let producer_id = future_producer_ids(&cluster.image).start;
     cluster.apply(BeginIncarnation { before, incarnation: after }).unwrap();
     assert_eq!((cluster.image.incarnation, cluster.image.cluster_id.as_str()), (after, "abc"));
     assert_eq!((cluster.image.controller_id, cluster.image.controller_epoch.get()), (Some(id(9)), 1));
@@ -921,8 +921,9 @@ fn producer_id_blocks_do_not_overlap() {
         [Event::ProducerIdsAllocated(block)] => block.first,
         other => panic!("{other:?}"),
     };
-    assert_eq!(first(cluster.apply(request.clone()).unwrap()), 0);
-    assert_eq!(first(cluster.apply(request).unwrap()), PRODUCER_ID_BLOCK);
+    let start = future_producer_ids(&cluster.image).start;
+    assert_eq!(first(cluster.apply(request.clone()).unwrap()), start);
+    assert_eq!(first(cluster.apply(request).unwrap()), start + PRODUCER_ID_BLOCK);
     let stale = AllocateProducerIds { broker: id(1), broker_epoch: BrokerEpoch::new(1) };
     assert_eq!(cluster.apply(stale).unwrap_err().code(), ErrorCode::StaleBrokerEpoch);
 }

@@ -96,7 +96,7 @@ fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription
     let log = partition.log();
     let is_leader = partition.is_leader();
     let to_wire = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-    let mirror = partition.leader().and_then(|leader| leader.mirror_progress().cloned());
+    let mirror = partition.leader().and_then(|leader| leader.mirror.progress().cloned());
     let mirror_age = mirror.as_ref().map(|mirror| now() - mirror.received_at);
     ReplicaDescription {
         partition_index: partition.key().partition.get(),

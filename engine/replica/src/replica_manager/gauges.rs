@@ -59,7 +59,7 @@ struct MirroredLeader {
 impl MirroredLeader {
     fn of(partition: &Partition) -> Option<Self> {
         let leader = partition.leader().filter(|_| partition.config().mirror_state == MirrorState::Mirroring)?;
-        let progress = leader.mirror_progress();
+        let progress = leader.mirror.progress();
         let source_end = progress.and_then(|progress| progress.source_end_offset);
         Some(Self {
             lag: source_end.map_or(0, |end| (end.get() - partition.high_watermark().get()).max(0)),

@@ -309,7 +309,7 @@ impl ReplicaManager {
             ReplicaMessage::MirrorHeartbeat { key, progress, reply } => {
                 let result = self.logs.partition_or_error(&key).and_then(|partition| {
                     let recorded =
-                        partition.with_leader(|leader, replica| leader.on_mirror_heartbeat(replica, progress));
+                        partition.with_leader(|leader, replica| leader.mirror.on_heartbeat(replica, progress));
                     recorded.unwrap_or(Err(ErrorCode::NotLeaderOrFollower))
                 });
                 let _ = reply.send(result);

@@ -13,6 +13,7 @@ use sakia_controller::placement::{PlacementRequest, assign_replicas, seed};
 use sakia_metadata::event::TopicCreated;
 use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS};
 use sakia_metadata::image::{BrokerImage, BrokerState, Configs, LeaderRecovery, PartitionImage, TopicImage, WalAck};
+use sakia_metadata::producer_ids::future_producer_ids;
 use sakia_metadata::restore::RestorePoint;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, TopicId, Uuid};
@@ -49,7 +50,7 @@ impl ImageBuilder {
         image.scram_credentials.clone_from(&backup.scram_credentials);
         image.has_had_scram_users = backup.has_had_scram_users;
         image.client_quotas.clone_from(&backup.client_quotas);
-        image.next_producer_id = backup.future_producer_ids().start + PRODUCER_ID_BLOCK * i64::from(LOST_EPOCHS_MAX);
+        image.next_producer_id = future_producer_ids(backup).start + PRODUCER_ID_BLOCK * i64::from(LOST_EPOCHS_MAX);
         // A broker with a mistyped URL must not claim another location.
         image.stores.clone_from(&backup.stores);
         image.features.clone_from(&backup.features);

@@ -16,6 +16,7 @@ use sakia_config::MirrorState;
 use sakia_io::{Backoff, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms};
 use sakia_log::{AppendOrigin, LogError, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
+use sakia_metadata::producer_ids::future_producer_ids;
 use sakia_metadata::restore::RestorePoint;
 use sakia_metadata::store_claim::StoreId;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
@@ -196,7 +197,7 @@ impl RestoredLeaders {
 
     /// Returns a range with all producer IDs that the restored cluster has issued. Copied ones can be above it.
     fn own_producer_ids(&self, restore: &RestorePoint) -> Range<i64> {
-        restore.first_producer_id..self.replicas.with_image(|image| image.future_producer_ids().end)
+        restore.first_producer_id..self.replicas.with_image(future_producer_ids).end
     }
 
     /// Appends abort markers until no transaction of the lost cluster is open, or the leadership ends.

@@ -1,12 +1,13 @@
 //! `sakia mirror promote`: waits until mirrored topics are complete, and makes them writable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, value_parser};
 use sakia_admin::format;
-use sakia_mirror::{NamePattern, Promotion, PromotionError};
+use sakia_admin::mirror::MirrorCondition;
+use sakia_mirror::{CopiedGroups, MirrorError, NamePattern, Promotion};
 use serde_json::json;
 
 use super::{SourceArgs, TopicArgs};
@@ -60,77 +61,92 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
     if source.is_none() && !args.force {
         return Err(CliError::invalid(format!("{}; if it is lost, pass --force", SourceArgs::MISSING)));
     }
-    let mut promotion =
-        Promotion::new(args.connection.bootstrap()?, args.topics.selection()).map_err(CliError::failed)?;
+    let mut promotion = Promotion::new(args.connection.bootstrap()?, args.topics.selection())?;
     let topics = promotion.topics();
     if topics.is_empty() {
         return print(output, &json!({ "promoted": topics }), || "no selected topic is mirrored\n".to_owned());
     }
+    let mut missing = BTreeSet::new();
+    if let Some(Err(error)) = source.map(|source| promotion.connect(&source)) {
+        if !args.force {
+            return Err(CliError::failed(format!("nothing was promoted: {error}")));
+        }
+        missing.insert(error.to_string());
+    }
     let risk = if args.force { "even if records are missing" } else { "once they are complete" };
     args.confirm.confirm(&format!("Stop mirroring {} for good, {risk}?", abbreviate(&topics, ", ")))?;
 
-    let mut missing = BTreeSet::new();
-    let mut groups = BTreeMap::new();
-    if let Some(source) = &source {
-        let progress = Progress::new(output, "waiting for the mirror", Unit::None, None);
-        let timeout = Duration::from_secs(args.timeout);
-        let waited = promotion.wait_until_copied(source, timeout, |it| progress.set_message(format!("lag {}", it.lag)));
-        let copied = waited.and_then(|readiness| {
-            missing.clone_from(&readiness.missing);
-            if missing.is_empty() || args.force {
-                promotion.copy_offsets(&readiness, &args.groups)
-            } else {
-                Ok(BTreeMap::new())
-            }
-        });
-        match copied {
-            Ok(copied) => groups = copied,
-            Err(error) => {
-                missing.insert(error.to_string());
-            }
+    let progress = Progress::new(output, "waiting for the mirror", Unit::None, None);
+    let timeout = Duration::from_secs(args.timeout);
+    let readiness = promotion.wait_until_copied(timeout, |it| progress.set_message(format!("lag {}", it.lag)));
+    drop(progress);
+    if !readiness.missing.is_empty() && !args.force {
+        let advice = if readiness.lag > 0 { lag_advice(args) } else { "" };
+        let reasons = abbreviate(&readiness.missing, "\n  ");
+        return Err(CliError::failed(format!("nothing was promoted, because:\n  {reasons}{advice}")));
+    }
+    let copied = match promotion.copy_offsets(&readiness, &args.groups) {
+        Ok(copied) => copied,
+        Err(error) if !args.force => return Err(CliError::failed(format!("nothing was promoted: {error}"))),
+        Err(error) => {
+            missing.insert(error.to_string());
+            CopiedGroups::default()
         }
-    }
-    if !missing.is_empty() && !args.force {
-        return Err(CliError::failed(format!(
-            "nothing was promoted, because:\n  {}\nStop the producers, and check `sakia mirror status`. --force \
-             promotes the topics as they are.",
-            abbreviate(&missing, "\n  ")
-        )));
-    }
-    let interrupted = |error: PromotionError| CliError::failed(format!("{error}; run the command again to finish"));
-    let late = promotion.fence().map_err(interrupted)?;
-    let aborted = promotion.finish().map_err(interrupted)?;
-    missing.extend(late);
+    };
+    missing.extend(readiness.missing);
+    let interrupted = |error: MirrorError| CliError::failed(format!("{error}; run the command again to finish"));
+    missing.extend(promotion.fence().map_err(interrupted)?);
+    let markers = promotion.finish().map_err(interrupted)?;
 
-    let active = Vec::from_iter(groups.iter().filter(|(_, has_members)| **has_members).map(|(name, _)| name));
     let value = json!({
         "promoted": topics,
-        "groups": Vec::from_iter(groups.keys()),
-        "groups_active_in_source": active,
-        "aborted_transactions": aborted,
+        "groups": copied.groups,
+        "groups_active_in_source": copied.active,
+        "groups_ahead_in_target": copied.ahead,
+        "abort_markers": markers,
         "missing": missing,
     });
-    print(output, &value, || {
-        let mut lines = vec![format!("promoted {}", abbreviate(&topics, ", "))];
-        lines.extend(
-            (!groups.is_empty()).then(|| format!("copied the offsets of {}", format::quantity(groups.len(), "group"))),
-        );
-        lines.extend((aborted > 0).then(|| format!("aborted {}", format::quantity(aborted, "open transaction"))));
-        if !active.is_empty() {
-            lines.push(format!(
-                "warning: these groups still run in the source, and their later commits are not copied: {}",
-                abbreviate(&active, ", ")
-            ));
-        }
-        lines.extend((!missing.is_empty()).then(|| format!("missing: {}", abbreviate(&missing, "\nmissing: "))));
-        lines.join("\n") + "\n"
-    })?;
+    print(output, &value, || describe(&topics, &copied, markers, &missing))?;
     if !missing.is_empty() && !args.force {
-        return Err(CliError::failed(
-            "the topics were promoted, but the source changed or failed meanwhile; stop its producers",
-        ));
+        return Err(CliError::failed("the topics were promoted, but the source changed or failed meanwhile"));
     }
     Ok(())
+}
+
+/// Returns a line that says why records are still missing.
+fn lag_advice(args: &PromoteArgs) -> &'static str {
+    let status = args
+        .connection
+        .bootstrap()
+        .ok()
+        .and_then(|target| sakia_mirror::status(target, None, &args.topics.selection()).ok());
+    if status.into_iter().flatten().all(|topic| topic.condition == MirrorCondition::Copying) {
+        "\nStop the producers, check that `sakia mirror run` is running, and try again."
+    } else {
+        "\nThe mirror is not running, or is failing. `sakia mirror status` shows which."
+    }
+}
+
+fn describe(topics: &[String], copied: &CopiedGroups, markers: usize, missing: &BTreeSet<String>) -> String {
+    let mut lines = vec![format!("promoted {}", abbreviate(topics, ", "))];
+    if !copied.groups.is_empty() {
+        lines.push(format!("copied the offsets of {}", format::quantity(copied.groups.len(), "group")));
+    }
+    if markers > 0 {
+        lines.push(format!("ended the open transactions with {}", format::quantity(markers, "abort marker")));
+    }
+    let lists = [
+        (&copied.active, "warning: these groups still run in the source, and their later commits are not copied"),
+        (
+            &copied.ahead,
+            "warning: these groups keep higher offsets from the target, which `sakia group seek` can change",
+        ),
+        (missing, "missing"),
+    ];
+    for (items, label) in lists.into_iter().filter(|(items, _)| !items.is_empty()) {
+        lines.push(format!("{label}:\n  {}", abbreviate(items, "\n  ")));
+    }
+    lines.join("\n") + "\n"
 }
 
 /// Joins the first items, and counts the others.

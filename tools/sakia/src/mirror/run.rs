@@ -106,9 +106,9 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CliError> {
             let rate = format::byte_rate((copied_bytes - previous.1) as f64 / elapsed.as_secs_f64());
             previous = (Instant::now(), copied_bytes);
             let failing =
-                if failing_partitions > 0 { format!(", {failing_partitions} failing") } else { String::new() };
+                if failing_partitions > 0 { format!("{failing_partitions} failing, ") } else { String::new() };
             let text = format!(
-                "lag {}, {rate}, {}{failing}",
+                "{failing}lag {}, {rate}, {}",
                 format::count(lag as f64),
                 format::quantity(partitions, "partition")
             );

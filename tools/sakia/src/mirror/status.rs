@@ -38,7 +38,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), CliError> {
     let topics = sakia_mirror::status(args.connection.bootstrap()?, source.as_ref(), &args.topics.selection())?;
     print(args.connection.output.format(), &json!({ "topics": topics }), || {
         if topics.is_empty() {
-            return "no mirrored topics; `sakia mirror run` creates them\n".to_owned();
+            return "no selected topic is mirrored\n".to_owned();
         }
         let mut text = if args.partitions { partition_table(&topics) } else { topic_table(&topics) };
         let errors = topics.iter().flat_map(|topic| &topic.partitions).filter_map(|it| it.error.as_deref());
@@ -61,6 +61,7 @@ fn partition_table(topics: &[TopicMirror]) -> String {
     let rows = topics.iter().flat_map(|mirror| {
         mirror.partitions.iter().map(|it| {
             let [source_end, end, lag] = [it.source_end_offset, it.end_offset, it.lag].map(or_none);
+            let lag = if it.is_stale && it.lag.is_some() { format!("≥ {lag}") } else { lag };
             row([&mirror.topic, &it.condition.name(), &it.partition, &source_end, &end, &lag])
         })
     });

@@ -105,7 +105,7 @@ def test_sakia_takes_over_from_a_lost_sakia(sandbox):
         primary.kill(node)
     with pytest.raises(CommandError, match="nothing was promoted"):
         promote(standby, primary.bootstrap, "--all")
-    assert standby.admin("mirror", "promote", "--all", "--force", "--yes")["aborted_transactions"] == 1
+    assert standby.admin("mirror", "promote", "--all", "--force", "--yes")["abort_markers"] == 1
     assert produce(standby.bootstrap, "orders", ["new"]) == [None]
     records = read_records(standby.bootstrap, "orders", "read_committed")
     assert records.pop((0, 103))[1] == b"new"
@@ -223,7 +223,7 @@ def test_topics_of_apache_kafka_stay_equal_while_mirrors_and_leaders_are_killed(
     assert "truncated" not in mirrors["1/2"].log()
 
     promoted = promote(cluster, source, "--all")
-    assert (promoted["promoted"], promoted["aborted_transactions"]) == (sorted(topics), 1)
+    assert (promoted["promoted"], promoted["abort_markers"]) == (sorted(topics), 1)
     unfinished.abort_transaction(TIMEOUT)
     for name, isolation in itertools.product(topics, ISOLATION_LEVELS):
         copied, original = read_records(cluster.bootstrap, name, isolation), read_records(source, name, isolation)
@@ -346,8 +346,12 @@ def test_promotion_waits_for_a_group_that_runs_in_the_target_without_its_offsets
         wait_until_copied(cluster, source, ["remaining"])
         with pytest.raises(CommandError, match="group split.*active members"):
             promote(cluster, source, "remaining")
-    promote(cluster, source, "remaining")
-    assert committed(cluster.bootstrap, "split")[0][0] == 7
+    commit(source, "trial", "remaining", 2)
+    commit(cluster.bootstrap, "trial", "remaining", 9, leader_epoch=0)
+    with pytest.raises(CommandError, match="the target must be Sakia"):
+        cluster.cli("mirror", "promote", "remaining", "--yes", "--source", cluster.bootstrap, "-b", source)
+    assert promote(cluster, source, "remaining")["groups_ahead_in_target"] == ["trial"]
+    assert [committed(cluster.bootstrap, group)[0][0] for group in ("split", "trial")] == [7, 9]
 
 
 @pytest.mark.full

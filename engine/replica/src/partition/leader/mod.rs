@@ -1,9 +1,9 @@
 //! The leader role: the state of one leadership, and its write path.
 //!
 //! [`LeaderState`] decides about the ISR and the high watermark without I/O. [`Leader`] feeds it, and applies its
-//! decisions to the [`LocalReplica`]. The leader's methods continue in four files: `upload` hands records to the
-//! remote WAL, `object_ack` does so when the bucket acknowledges them, `replica_fetch` serves followers, and `mirror`
-//! has the rules for mirrored topics. Each other file has one of its parts.
+//! decisions to the [`LocalReplica`]. The leader's methods continue in three files: `upload` hands records to the
+//! remote WAL, `object_ack` does so when the bucket acknowledges them, and `replica_fetch` serves followers. Each other
+//! file has one of its parts.
 //!
 //! # Invariants
 //! - The leader's generation is that of its replica. The role ends before another generation begins.
@@ -50,7 +50,7 @@ use super::{Backpressure, LeaderAppendError, LocalReplica, clock};
 use crate::shard::ShardContext;
 use direct_replication::DirectReplication;
 use isr::{IsrProposer, broker_ids, isr_members};
-use mirror::Admission;
+use mirror::{Admission, MirrorTracker};
 use new_replicas::ReplicaFills;
 use object_ack::{WalEpochProgress, ack_rule};
 use throttle::has_throttled_replica;
@@ -86,9 +86,7 @@ pub struct Leader {
     /// The consumers that were redirected to another replica (KIP-392).
     pub(super) redirects: RedirectTracker,
 
-    mirror: Option<Box<MirrorProgress>>,
-    /// The CRC of the last mirrored batch that this leader has appended.
-    last_mirrored_crc: Option<u32>,
+    pub(crate) mirror: MirrorTracker,
 }
 
 /// A leader's replica counts, for metrics.
@@ -143,8 +141,7 @@ impl Leader {
             has_throttled_replica: has_throttled_replica(replica, record),
             read_replicas: ReadReplicaTracker::default(),
             redirects: RedirectTracker::default(),
-            mirror: None,
-            last_mirrored_crc: None,
+            mirror: MirrorTracker::default(),
         };
         leader.fills.update(record);
         leader.transfers.update(record, leader.is_stream_replaced(replica));
@@ -225,7 +222,7 @@ impl Leader {
         acks: Acks,
         now_ms: i64,
     ) -> Result<ProduceAck, LeaderAppendError> {
-        if mirror::admit(replica.config().mirror_state, origin)? == Admission::Discard {
+        if mirror::admit(&replica.config(), origin)? == Admission::Discard {
             let committed = replica.high_watermark();
             return Ok(self.ack(replica, committed..committed, None));
         }
@@ -240,7 +237,7 @@ impl Leader {
             replica.log.check_origin(batch, origin, self.epoch()).map_err(AppendError::Producer)?;
         }
         let appended = if let AppendOrigin::Mirror { previous_crc } = origin {
-            self.append_mirrored(replica, batch, previous_crc, now_ms)?
+            self.mirror.append(replica, batch, previous_crc, self.state.leader_epoch(), now_ms)?
         } else {
             replica.log.append_as_leader(batch, self.epoch(), now_ms)?
         };

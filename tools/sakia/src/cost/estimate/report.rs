@@ -217,7 +217,7 @@ fn assumptions(prediction: &Prediction, assumed: &AssumedArgs, prices: &Prices) 
     let mut lines = vec!["The observed load lasts all month. Clients are spread evenly over the zones.".to_owned()];
     if prediction.has_assumed_zones {
         let zones = quantity(prediction.zones, "zone");
-        lines.push(format!("Not every broker has a broker.rack, so the brokers are spread over {zones} (--zones)."));
+        lines.push(format!("Not every broker has a broker.rack, so the brokers are taken to be in {zones} (--zones, at most one per broker)."));
     }
     lines.push(if assumed.rack_aware_producers {
         "Producers of records without keys write to leaders in their own zone.".to_owned()
