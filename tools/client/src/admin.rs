@@ -80,6 +80,8 @@ const SOURCE_TOPIC: i8 = 1;
 /// The names and values of configs, by topic name.
 pub type TopicConfigs = BTreeMap<String, BTreeMap<String, String>>;
 
+type TopicConfigResults = BTreeMap<String, Result<BTreeMap<String, String>, ClientError>>;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ElectionType {
     /// Moves leadership to the preferred replica if that is in sync.
@@ -306,12 +308,21 @@ impl Client {
     /// # Errors
     /// Fails if a request fails or is rejected for any topic.
     pub fn configs_of_topics(&mut self, topics: &[&str], keys: Option<&[&str]>) -> Result<TopicConfigs, ClientError> {
+        self.configs_of_each_topic(topics, keys)?.into_iter().map(|(topic, configs)| Ok((topic, configs?))).collect()
+    }
+
+    /// Like [`Self::configs_of_topics`], with a result for each topic.
+    pub fn configs_of_each_topic(
+        &mut self,
+        topics: &[&str],
+        keys: Option<&[&str]>,
+    ) -> Result<TopicConfigResults, ClientError> {
         let resource = |topic: &&str| DescribeConfigsResource {
             resource_type: RESOURCE_TOPIC,
             resource_name: (*topic).to_owned(),
             configuration_keys: keys.map(|keys| keys.iter().map(|key| (*key).to_owned()).collect()),
         };
-        let mut configs = TopicConfigs::new();
+        let mut configs = TopicConfigResults::new();
         for topics in topics.chunks(TOPICS_PER_REQUEST) {
             let request =
                 DescribeConfigsRequest { resources: topics.iter().map(resource).collect(), ..Default::default() };
@@ -319,10 +330,15 @@ impl Client {
                 if result.error_code == ErrorCode::UnknownTopicOrPartition.code() {
                     continue;
                 }
-                check(result.error_code, &format!("topic {}", result.resource_name), result.error_message.as_deref())?;
+                let checked = check(
+                    result.error_code,
+                    &format!("topic {}", result.resource_name),
+                    result.error_message.as_deref(),
+                );
                 let selected =
                     result.configs.into_iter().filter(|it| keys.is_some() || it.config_source == SOURCE_TOPIC);
-                configs.insert(result.resource_name, selected.filter_map(|it| Some((it.name, it.value?))).collect());
+                let values = selected.filter_map(|it| Some((it.name, it.value?)));
+                configs.insert(result.resource_name, checked.map(|()| values.collect()));
             }
         }
         Ok(configs)

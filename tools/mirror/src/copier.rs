@@ -15,9 +15,9 @@ use sakia_protocol::api::ApiKey;
 use sakia_protocol::ids::{Offset, TopicId};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use sakia_protocol::mirror::{APPEND_BATCHES_MAX, Continuation, ContinuationError};
-use sakia_protocol::transaction::TxnMarker;
 
-use crate::position::{CopyError, CopyResults, Position, complete, locate, on_each, wait_if_throttled};
+use crate::orphans::{OrphanError, Orphans};
+use crate::position::{CopyError, CopyResults, Position, complete, locate, wait_if_throttled};
 use crate::progress::{PartitionProgress, SharedState, TopicIds};
 use crate::{Clusters, target};
 
@@ -59,8 +59,7 @@ struct Cursor {
     source_id: TopicId,
     /// The source's epoch when the position was checked. Any truncation begins another epoch, which fails the fetch.
     leader_epoch: i32,
-    /// The markers for the transactions that are open in the copy, if the source has deleted the offsets after `end`.
-    markers: Vec<TxnMarker>,
+    orphans: Orphans,
     fetched_at: Instant,
     /// When a fetch last returned records. A response is filled in the order of the request.
     served_at: Option<Instant>,
@@ -145,7 +144,7 @@ impl<'a> Copier<'a> {
         partition: &TopicPartition,
         position: Position,
     ) -> Result<Cursor, CopyError> {
-        let Position { source, copy, is_confirmed } = position;
+        let Position { source, copy, is_confirmed } = position.clone();
         let name = partition_name(partition);
         let ids = self.partitions[partition].ids;
         let leader = clusters.source.leader(partition).map_err(|error| CopyError::at_source(&error))?.clone();
@@ -166,22 +165,16 @@ impl<'a> Copier<'a> {
         if may_resume != Some(true) {
             return Err(CopyError::Failed(format!("{name} is no longer copied")));
         }
-        let mut markers = Vec::new();
         if copy.end > 0 && copy.end < source.start {
             let offsets = format!("{} to {}", copy.end, source.start - 1);
             self.shared.log(format!("warning: the source deleted offsets {offsets} of {name} before they were copied"));
-            let query = BTreeMap::from([(partition.clone(), ())]);
-            let describe =
-                |client: &mut Client, partition: &TopicPartition, (): &()| target::abort_markers(client, partition);
-            let mut described = on_each(&mut clusters.target, &query, describe, CopyError::at_target);
-            markers = described.remove(partition).expect("every query has a result")?;
         }
         Ok(Cursor {
             end: copy.end,
             fetch_offset: copy.end.max(source.start),
             source_id: ids.source,
             leader_epoch: leader.epoch,
-            markers,
+            orphans: Orphans::find(clusters, partition, &position)?,
             fetched_at: Instant::now(),
             served_at: None,
         })
@@ -207,28 +200,19 @@ impl<'a> Copier<'a> {
         let cursor = self.cursor(partition);
         cursor.fetched_at = Instant::now();
         let offset = |value| Offset::from_wire(value).unwrap_or(Offset::ZERO);
-        let continuation = match data.records.filter(|records| !records.is_empty()) {
-            Some(records) => Continuation::new(offset(cursor.end), records),
-            // Unless the source is empty, its log start offset may be inside a batch.
-            None if high_watermark == cursor.fetch_offset => {
-                Continuation::without_records(offset(cursor.end), offset(cursor.fetch_offset))
-            }
-            None => Continuation::without_records(offset(cursor.end), offset(cursor.end)),
-        };
+        // Unless the source is empty, its log start offset may be inside a batch.
+        let empty_end = if high_watermark == cursor.fetch_offset { cursor.fetch_offset } else { cursor.end };
+        let records = data.records.unwrap_or_default();
+        let continuation = cursor.orphans.continue_copy(offset(cursor.end), records, offset(empty_end));
         let continuation = continuation.map_err(|error| {
             let message = format!("{}: {error}", partition_name(partition));
-            match error {
-                ContinuationError::Overlap { .. } => CopyError::Diverged(message),
-                ContinuationError::GapTooLarge { .. } | ContinuationError::Unreadable { .. } => {
-                    CopyError::Failed(message)
-                }
-            }
+            let is_overlap = matches!(error, OrphanError::Continuation(ContinuationError::Overlap { .. }));
+            if is_overlap { CopyError::Diverged(message) } else { CopyError::Failed(message) }
         })?;
-        if continuation.is_empty() {
-            return Ok(continuation);
+        if !continuation.is_empty() {
+            cursor.served_at = Some(cursor.fetched_at);
         }
-        cursor.served_at = Some(cursor.fetched_at);
-        Ok(continuation.with_markers(std::mem::take(&mut cursor.markers)))
+        Ok(continuation)
     }
 
     /// Appends all batches, which takes several requests if they are small. Returns the bytes that were committed.
@@ -262,7 +246,7 @@ impl<'a> Copier<'a> {
     fn on_committed(&mut self, partition: &TopicPartition, end: i64) {
         let cursor = self.cursor(partition);
         cursor.end = end;
-        cursor.fetch_offset = end;
+        cursor.fetch_offset = cursor.fetch_offset.max(end);
         self.update(partition, |progress| {
             progress.copy = progress.copy.as_ref().map(|copy| copy.start..end);
             progress.succeed();

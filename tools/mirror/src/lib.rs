@@ -8,6 +8,7 @@
 //! | `topics`, `acls`, `offsets` | Copy topics with their configs, ACLs, and committed offsets |
 //! | `position` | Finds where a copy ends, and whether its source still has the same log |
 //! | `copier` | Fetches batches from the source, and appends them to the target |
+//! | `orphans` | Ends the transactions whose markers the source may have removed before they were copied |
 //! | `progress` | What the copiers share with the other threads |
 //! | `target` | The mirrored topics of the target, their [`status`], and the requests that only Sakia has |
 //! | `promote` | Ends the mirroring of topics |
@@ -16,6 +17,7 @@
 mod acls;
 mod copier;
 mod offsets;
+mod orphans;
 mod position;
 mod progress;
 mod promote;

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use sakia_client::{Client, ClientError, ClusterClient, Isolation, TopicPartition, check, partition_name};
-use sakia_protocol::batch::BatchHeader;
+use sakia_protocol::batch::{BatchHeader, headers};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse};
 use sakia_protocol::mirror::{Comparison, compare_last_batch};
@@ -128,6 +128,17 @@ pub(crate) fn on_each<Q: Sync, T: Send>(
     complete(queries.keys(), results.values, results.error.as_ref().map(convert))
 }
 
+/// Runs an operation once, on the leader of a partition.
+pub(crate) fn on_leader<T>(
+    cluster: &mut ClusterClient,
+    partition: &TopicPartition,
+    operation: impl FnOnce(&mut Client) -> Result<T, ClientError>,
+    convert: fn(&ClientError) -> CopyError,
+) -> Result<T, CopyError> {
+    let address = cluster.leader(partition).map(|leader| leader.address.clone());
+    address.and_then(|address| cluster.on_broker(&address, operation)).map_err(|error| convert(&error))
+}
+
 /// Gives the error of an operation to each of its partitions that has no value.
 pub(crate) fn complete<'a, T>(
     partitions: impl IntoIterator<Item = &'a TopicPartition>,
@@ -149,8 +160,18 @@ pub(crate) fn wait_if_throttled(response: &FetchResponse) -> bool {
 
 /// Returns the header of the batch that contains `offset`, or of the next one if compaction has removed it.
 fn read_header(client: &mut Client, partition: &TopicPartition, offset: &i64) -> Result<BatchHeader, ClientError> {
+    Ok(read_batches(client, partition, *offset, 1)?[0])
+}
+
+/// Returns the headers of at least one batch from `offset` on, which must be below the high watermark.
+pub(crate) fn read_batches(
+    client: &mut Client,
+    partition: &TopicPartition,
+    offset: i64,
+    bytes_max: i32,
+) -> Result<Vec<BatchHeader>, ClientError> {
     let name = partition_name(partition);
-    let request = FetchRequest::for_partition(&partition.0, partition.1, *offset, 1);
+    let request = FetchRequest::for_partition(&partition.0, partition.1, offset, bytes_max);
     let request = FetchRequest { max_wait_ms: READ_WAIT_MS, min_bytes: 1, ..request };
     let response = loop {
         let response = client.fetch(&request)?;
@@ -160,6 +181,11 @@ fn read_header(client: &mut Client, partition: &TopicPartition, offset: &i64) ->
     };
     let data = response.into_partition().unwrap_or_default();
     check(data.error_code, &name, None)?;
-    BatchHeader::parse(&data.records.unwrap_or_default())
-        .map_err(|error| ClientError::InvalidResponse(format!("{name}: cannot read offset {offset}: {error}")))
+    let records = data.records.unwrap_or_default();
+    let mut batches = headers(&records);
+    let found: Vec<_> = batches.by_ref().map(|batch| batch.header).collect();
+    if found.is_empty() {
+        return Err(ClientError::InvalidResponse(format!("{name}: cannot read offset {offset}: {}", batches.finish())));
+    }
+    Ok(found)
 }

@@ -35,6 +35,8 @@ pub struct Readiness {
     pub missing: BTreeSet<String>,
     /// The number of offsets that remain to be copied.
     pub lag: u64,
+    /// The selected topics of the source that had no copy when the promotion began.
+    pub left_out: BTreeSet<String>,
     /// Whether waiting cannot help, because a source was truncated, recreated or deleted.
     is_final: bool,
     /// The partitions whose copies are the same logs as their sources.
@@ -117,16 +119,23 @@ impl Promotion {
 
     fn add_missing(&mut self, states: &[MirrorState], readiness: &mut Readiness) -> Result<(), CopyError> {
         let Some(clusters) = &mut self.clusters else { return Ok(()) };
+        let targets = describe_topics(&mut clusters.target, &self.selection).map_err(|it| CopyError::at_target(&it))?;
         // The mirror may have added partitions.
-        for (name, current) in
-            describe_topics(&mut clusters.target, &self.selection).map_err(|it| CopyError::at_target(&it))?
-        {
-            if let Some(topic) = self.topics.get_mut(&name).filter(|topic| topic.id == current.id) {
+        for (name, current) in &targets {
+            if let Some(topic) = self.topics.get_mut(name).filter(|topic| topic.id == current.id) {
                 topic.partition_count = current.partition_count;
             }
         }
         let metadata = clusters.source.refresh(None).map_err(|error| CopyError::at_source(&error))?;
         let sources = selected_topics(&metadata, &self.selection);
+        let is_left_out = |name: &&&str| {
+            !self.topics.contains_key(**name) && targets.get(**name).is_none_or(|it| it.state != MirrorState::None)
+        };
+        readiness.left_out = sources.keys().filter(is_left_out).map(|name| (*name).to_owned()).collect();
+        if self.selection.pattern.is_some() && !readiness.left_out.is_empty() {
+            readiness.is_final = true;
+            readiness.missing.extend(readiness.left_out.iter().map(|name| format!("{name} matches, but has no copy")));
+        }
         let mut partitions = BTreeSet::new();
         for (name, copy) in self.topics.iter().filter(|(_, topic)| states.contains(&topic.state)) {
             let Some(source) = sources.get(name.as_str()).filter(|it| source_identity(&metadata, it) == copy.source)
@@ -235,7 +244,8 @@ fn explain_missing_source(topic: &str, identity: &str, cluster_id: Option<&str>)
 }
 
 fn abort_transactions(client: &mut Client, partition: &TopicPartition) -> Result<usize, ClientError> {
-    let markers = target::abort_markers(client, partition)?.into_iter().map(|marker| WritableTxnMarker {
+    let markers = target::open_transactions(client, partition)?.into_iter().map(|open| open.abort_marker);
+    let markers = markers.map(|marker| WritableTxnMarker {
         producer_id: marker.producer.id.get(),
         producer_epoch: marker.producer.epoch.get(),
         transaction_result: false,

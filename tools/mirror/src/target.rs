@@ -93,8 +93,10 @@ pub(crate) fn describe_topics(
     let selected = selected_topics(&metadata, selection);
     let names = Vec::from_iter(selected.keys().copied());
     let configs =
-        target.on_any_broker(|client| client.configs_of_topics(&names, Some(&[MIRROR_STATE, MIRROR_SOURCE])))?;
-    let described = configs.into_iter().filter_map(|(name, mut configs)| {
+        target.on_any_broker(|client| client.configs_of_each_topic(&names, Some(&[MIRROR_STATE, MIRROR_SOURCE])))?;
+    let described = configs.into_iter().filter_map(|(name, configs)| {
+        // A topic whose configs this user may not describe is treated like one that it may not see at all.
+        let mut configs = configs.ok()?;
         let topic = selected.get(name.as_str())?;
         let state = MirrorState::from_value(configs.get(MIRROR_STATE).map(String::as_str));
         let source = configs.remove(MIRROR_SOURCE).unwrap_or_default();
@@ -201,17 +203,27 @@ pub(crate) fn heartbeat(
     Ok(results.collect())
 }
 
-/// Returns an abort marker for each transaction that is open in a partition of the connected broker.
-pub(crate) fn abort_markers(client: &mut Client, partition: &TopicPartition) -> Result<Vec<TxnMarker>, ClientError> {
+pub(crate) struct OpenTransaction {
+    pub(crate) first_offset: i64,
+    pub(crate) abort_marker: TxnMarker,
+}
+
+/// Returns the transactions that are open in a partition of the connected broker.
+pub(crate) fn open_transactions(
+    client: &mut Client,
+    partition: &TopicPartition,
+) -> Result<Vec<OpenTransaction>, ClientError> {
     let topics = vec![TopicRequest { name: partition.0.clone(), partition_indexes: vec![partition.1] }];
-    let mut markers = Vec::new();
+    let mut transactions = Vec::new();
     for result in client.call(&DescribeProducersRequest { topics })?.topics.into_iter().flat_map(|it| it.partitions) {
         check(result.error_code, &partition_name(partition), result.error_message.as_deref())?;
         let open = result.active_producers.into_iter().filter(|state| state.current_txn_start_offset >= 0);
-        markers.extend(open.filter_map(|state| {
+        transactions.extend(open.filter_map(|state| {
             let producer = TxnProducer::from_wire(state.producer_id, i16::try_from(state.producer_epoch).ok()?)?;
-            Some(TxnMarker { producer, result: TxnResult::Abort, coordinator_epoch: state.coordinator_epoch.max(0) })
+            let coordinator_epoch = state.coordinator_epoch.max(0);
+            let abort_marker = TxnMarker { producer, result: TxnResult::Abort, coordinator_epoch };
+            Some(OpenTransaction { first_offset: state.current_txn_start_offset, abort_marker })
         }));
     }
-    Ok(markers)
+    Ok(transactions)
 }

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sakia_client::{Client, ClientError, NewTopic, TopicConfigs};
-use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState, TOPIC_KEYS, find_key};
+use sakia_client::{Client, ClientError, NewTopic};
+use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState, TopicConfig};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
@@ -62,18 +62,24 @@ pub(crate) struct TopicSync {
 
 /// The configs of the selected topics in one cluster.
 struct ClusterConfigs {
-    overrides: TopicConfigs,
-    effective: TopicConfigs,
+    overrides: BTreeMap<String, Result<Configs, ClientError>>,
+    effective: BTreeMap<String, Result<Configs, ClientError>>,
 }
 
 impl ClusterConfigs {
     fn describe(client: &mut Client, topics: &[&str]) -> Result<Self, ClientError> {
-        let overrides = client.configs_of_topics(topics, None)?;
-        Ok(Self { overrides, effective: client.configs_of_topics(topics, Some(&EFFECTIVE_KEYS))? })
+        let overrides = client.configs_of_each_topic(topics, None)?;
+        Ok(Self { overrides, effective: client.configs_of_each_topic(topics, Some(&EFFECTIVE_KEYS))? })
     }
 
+    /// Returns `None` if the topic has been deleted, or if its configs are among the errors.
     fn of(&self, topic: &str) -> Option<DescribedConfigs<'_>> {
-        Some(DescribedConfigs { overrides: self.overrides.get(topic)?, effective: self.effective.get(topic)? })
+        let [overrides, effective] = [&self.overrides, &self.effective].map(|it| it.get(topic)?.as_ref().ok());
+        Some(DescribedConfigs { overrides: overrides?, effective: effective? })
+    }
+
+    fn errors(&self) -> impl Iterator<Item = &ClientError> {
+        self.overrides.values().filter_map(|result| result.as_ref().err())
     }
 }
 
@@ -105,6 +111,8 @@ pub(crate) fn sync(
     let copies = clusters.target.on_any_broker(|it| ClusterConfigs::describe(it, &names)).map_err(at_target)?;
 
     let mut sync = TopicSync::default();
+    sync.problems
+        .extend(originals.errors().map(|error| format!("failed to read configs: {}", CopyError::at_source(error))));
     let missing = selection.names.iter().filter(|name| !sources.contains_key(name.as_str()));
     sync.problems.extend(missing.map(|name| format!("the source has no topic {name} that this user may describe")));
     if sources.is_empty() && selection.names.is_empty() {
@@ -119,6 +127,12 @@ pub(crate) fn sync(
     }
     for (name, source) in sources {
         let Some(original) = originals.of(name) else { continue };
+        let unsupported = original.overrides.iter().filter(|(key, value)| !is_supported(key, value));
+        sync.problems.extend(
+            unsupported.map(|(key, value)| {
+                format!("{key}={value} of {name} is not copied, because Sakia does not support it")
+            }),
+        );
         let identity = source_identity(&metadata, source);
         let Some(copy) = targets.get(name) else {
             match clusters.target.on_any_broker(|it| create(it, source, identity, original.overrides, options, shared))
@@ -167,8 +181,10 @@ fn is_local_key(key: &str) -> bool {
     key.starts_with("mirror.") || key.ends_with(".throttled.replicas") || key.ends_with(".racks")
 }
 
-fn is_copied(key: &str) -> bool {
-    find_key(TOPIC_KEYS, key).is_some() && !is_local_key(key)
+/// Returns whether Sakia has this config, and accepts the value.
+fn is_supported(key: &str, value: &str) -> bool {
+    let overrides = Configs::from([(key.to_owned(), value.to_owned())]);
+    TopicConfig::default().with_committed_overrides(&overrides).1.is_empty()
 }
 
 fn create(
@@ -188,7 +204,8 @@ fn create(
             i16::try_from(replicas.min(client.describe_cluster()?.brokers.len()).max(1)).unwrap_or(1)
         }
     };
-    let mut configs: Configs = overrides.clone().into_iter().filter(|(key, _)| is_copied(key)).collect();
+    let mut configs: Configs =
+        overrides.clone().into_iter().filter(|(key, value)| !is_local_key(key) && is_supported(key, value)).collect();
     configs.extend(options.configs.clone());
     configs.insert(MIRROR_STATE.to_owned(), MirrorState::Mirroring.name().to_owned());
     configs.insert(MIRROR_SOURCE.to_owned(), identity);
@@ -213,9 +230,6 @@ fn create(
     if let Some(error) = storage_error {
         shared.log(format!("warning: {name} has no remote.* and local.retention.* configs, because of: {error}"));
     }
-    for key in overrides.keys().filter(|key| find_key(TOPIC_KEYS, key).is_none()) {
-        shared.log(format!("warning: the config {key} of {name} is not copied, because Sakia does not have it"));
-    }
     Ok(())
 }
 
@@ -225,14 +239,15 @@ fn config_changes(
     copy: DescribedConfigs<'_>,
     options: &TopicOptions,
 ) -> BTreeMap<String, Option<String>> {
-    let is_synced = |key: &&String| is_copied(key) && !is_storage_key(key) && !options.configs.contains_key(*key);
+    let is_synced = |key: &&String| !is_local_key(key) && !is_storage_key(key) && !options.configs.contains_key(*key);
     let keys = source.overrides.keys().chain(source.effective.keys()).chain(copy.overrides.keys());
     let changes = keys.filter(is_synced).filter_map(|key| {
         let (wanted, current) = match (source.overrides.get(key), source.effective.get(key)) {
             (None, Some(default)) => (Some(default), copy.effective.get(key)),
             (overridden, _) => (overridden, copy.overrides.get(key)),
         };
-        (!is_same_value(wanted, current)).then(|| (key.clone(), wanted.cloned()))
+        let is_possible = wanted.is_none_or(|value| is_supported(key, value));
+        (!is_same_value(wanted, current) && is_possible).then(|| (key.clone(), wanted.cloned()))
     });
     changes.collect()
 }
@@ -308,8 +323,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_belong_to_one_cluster_are_left_alone() {
-        let source = "remote.storage.enable=true leader.replication.throttled.replicas=* vendor.key=1 segment.ms=7";
+    fn configs_that_belong_to_one_cluster_or_are_unsupported_are_left_alone() {
+        let source = "remote.storage.enable=true leader.replication.throttled.replicas=* vendor.key=1 segment.bytes=14 segment.ms=7";
         let copy = "mirror.state=mirroring remote.wal.ack=object preferred.leader.racks=a segment.ms=9";
         assert!(changes([source, ""], [copy, ""], "segment.ms=9").is_empty());
     }

@@ -7,6 +7,7 @@ use sakia_config::UNCLEAN_ELECTION;
 use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{Event, LeaderTransferRequested};
 use sakia_metadata::image::*;
+use sakia_metadata::producer_ids::future_producer_ids;
 use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::crc::crc32c;

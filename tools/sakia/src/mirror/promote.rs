@@ -103,10 +103,11 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         "groups": copied.groups,
         "groups_active_in_source": copied.active,
         "groups_ahead_in_target": copied.ahead,
+        "topics_without_copy": readiness.left_out,
         "abort_markers": markers,
         "missing": missing,
     });
-    print(output, &value, || describe(&topics, &copied, markers, &missing))?;
+    print(output, &value, || describe(&topics, &copied, markers, &readiness.left_out, &missing))?;
     if !missing.is_empty() && !args.force {
         return Err(CliError::failed("the topics were promoted, but the source changed or failed meanwhile"));
     }
@@ -127,7 +128,13 @@ fn lag_advice(args: &PromoteArgs) -> &'static str {
     }
 }
 
-fn describe(topics: &[String], copied: &CopiedGroups, markers: usize, missing: &BTreeSet<String>) -> String {
+fn describe(
+    topics: &[String],
+    copied: &CopiedGroups,
+    markers: usize,
+    left_out: &BTreeSet<String>,
+    missing: &BTreeSet<String>,
+) -> String {
     let mut lines = vec![format!("promoted {}", abbreviate(topics, ", "))];
     if !copied.groups.is_empty() {
         lines.push(format!("copied the offsets of {}", format::quantity(copied.groups.len(), "group")));
@@ -141,6 +148,7 @@ fn describe(topics: &[String], copied: &CopiedGroups, markers: usize, missing: &
             &copied.ahead,
             "warning: these groups keep higher offsets from the target, which `sakia group seek` can change",
         ),
+        (left_out, "warning: these topics of the source have no copy"),
         (missing, "missing"),
     ];
     for (items, label) in lists.into_iter().filter(|(items, _)| !items.is_empty()) {

@@ -72,7 +72,7 @@ def open_transaction(bootstrap, topic):
     producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": "open", "transaction.timeout.ms": 600_000})
     producer.init_transactions(60)
     producer.begin_transaction()
-    producer.produce(topic, "open", partition=0)
+    producer.produce(topic, "open", "key", 0)
     assert producer.flush(60) == 0
     return producer
 
@@ -270,6 +270,8 @@ def test_new_topics_partitions_configs_and_offset_resets_are_followed(sandbox, c
     cluster.cli("topic", "alter", "growing", *changes, "--bootstrap-server", source)
     wait_for("the new partitions", lambda: len(cluster.partitions("growing")) == 3, 60)
     produce(source, "growing", range(5), partition=2)
+    with pytest.raises(CommandError, match="growth matches, but has no copy"):
+        promote(cluster, source, "--regex", "grow.*")
     assert promote(cluster, source, "growing")["groups"] == ["resetting"]
     assert read_records(cluster.bootstrap, "growing") == read_records(source, "growing")
     assert overrides(cluster, "growing") == {"retention.bytes": "123456789"}
@@ -316,6 +318,33 @@ def test_deleted_offsets_are_skipped_and_end_the_transactions_that_they_ended(sa
     wait_for("the log start offset", lambda: watermarks(cluster.bootstrap, "lagging") == (8, 15), 60)
     assert read_records(cluster.bootstrap, "lagging", "read_committed") == read_records(source, "lagging")
     wait_for("a warning", lambda: "deleted offsets 1 to 7 of lagging-0" in mirror.log(), 10)
+
+
+@pytest.mark.full
+def test_aborted_records_stay_hidden_after_the_source_has_removed_their_marker(sandbox, clusters):
+    source, cluster = clusters
+    compaction = {"cleanup.policy": "compact", "segment.ms": 100, "min.cleanable.dirty.ratio": 0}
+    create(source, "cleaned", compaction | {"delete.retention.ms": 100})
+    producer = open_transaction(source, "cleaned")
+    mirror = start_mirror(sandbox, source, cluster, "cleaned", "--config", "min.compaction.lag.ms=86400000")
+    wait_until_copied(cluster, source, ["cleaned"])
+    mirror.kill()
+    producer.abort_transaction(60)
+    producer.begin_transaction()
+    producer.produce("cleaned", "committed", "other key")
+    producer.commit_transaction(60)
+
+    def is_marker_gone():
+        produce(source, "cleaned", ["rolls the segment"])
+        time.sleep(0.2)
+        with Connection(source) as client:
+            return int.from_bytes(client.fetch("cleaned", 1)["records"][:8], "big") > 1
+
+    wait_for("the cleaner to remove the abort marker", is_marker_gone, 90)
+    start_mirror(sandbox, source, cluster, "cleaned", "--config", "min.compaction.lag.ms=86400000")
+    wait_until_copied(cluster, source, ["cleaned"])
+    values = {record[1] for record in read_records(cluster.bootstrap, "cleaned", "read_committed").values()}
+    assert values == {b"committed", b"rolls the segment"}
 
 
 @pytest.mark.full

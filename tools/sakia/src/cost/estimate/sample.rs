@@ -242,6 +242,9 @@ fn fetch(
     let response = client.fetch(&request)?;
     let name = partition_name(partition);
     check(response.error_code, &name, None)?;
-    let data = response.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
+    let Some(data) = response.responses.into_iter().flat_map(|topic| topic.partitions).next() else {
+        let reason = format!("{name}: a fetch quota throttles this client, so the rates may be far off");
+        return Ok(Err(ClientError::InvalidResponse(reason)));
+    };
     Ok(check(data.error_code, &name, None).map(|()| data.records.unwrap_or_default()))
 }
