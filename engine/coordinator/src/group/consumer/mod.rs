@@ -423,6 +423,11 @@ impl ConsumerGroup {
         if !member_ids.is_empty() {
             update.may_downgrade = true;
             self.update_epoch(true, update);
+            if self.members.is_empty() {
+                // There is nothing to assign, and the next member need not wait for the assignment interval.
+                (self.assignment_epoch, self.assigned_ms) = (self.epoch, 0);
+                update.write(self.assignment_epoch_record());
+            }
         }
     }
 
@@ -481,12 +486,12 @@ impl ConsumerGroup {
         }
     }
 
-    /// Increments the group epoch if the caller has changed the subscriptions or if a subscribed topic has changed.
-    fn update_epoch(&mut self, has_subscription_changed: bool, update: &mut GroupUpdate<'_>) {
+    /// Increments the group epoch if the caller has changed an input of the assignment or a subscribed topic has changed.
+    fn update_epoch(&mut self, has_input_changed: bool, update: &mut GroupUpdate<'_>) {
         self.subscriptions.refresh(update.topics, &mut update.match_memory);
         let hash = Some(self.subscriptions.hash());
         let needs_new_epoch = self.subscriptions.take_needs_new_epoch();
-        if has_subscription_changed || needs_new_epoch || self.metadata_hash != hash {
+        if has_input_changed || needs_new_epoch || self.metadata_hash != hash {
             self.epoch = self.epoch.saturating_add(1);
             self.metadata_hash = hash;
             update.write(self.epoch_record());
@@ -546,12 +551,15 @@ impl ConsumerGroup {
         owned: Option<&BTreeSet<TopicIdPartition>>,
         update: &mut GroupUpdate<'_>,
     ) -> bool {
+        let votes_anew = metadata.as_ref().is_some_and(|new| new.assignor != self.members[member_id].metadata.assignor);
+        let previous_assignor = votes_anew.then(|| self.assignor(&update.config));
         let has_subscription_changed = metadata.is_some_and(|metadata| self.set_metadata(member_id, metadata, update));
+        let has_assignor_changed = previous_assignor.is_some_and(|previous| previous != self.assignor(&update.config));
         if let Some(principal) = &update.principal {
             self.subscriptions.refresh(update.topics, &mut update.match_memory);
             self.subscriptions.hide_denied_matches(principal, update.topics);
         }
-        self.update_epoch(has_subscription_changed, update);
+        self.update_epoch(has_subscription_changed || has_assignor_changed, update);
         self.update_target(update);
         let member = &self.members[member_id];
         if !has_subscription_changed && member.current.is_reconciled_to(self.assignment_epoch) {

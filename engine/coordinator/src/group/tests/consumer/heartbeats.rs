@@ -127,6 +127,25 @@ fn most_requested_assignor_is_used() {
 }
 
 #[test]
+fn vote_starts_an_epoch_only_if_it_changes_the_assignor() {
+    let mut harness = Harness::new();
+    harness.accepted(joining("a"));
+    let voting = |name: &str| Request { server_assignor: Some(name.to_owned()), ..heartbeat("a", 2) };
+    assert_eq!(harness.accepted(voting("uniform")).0, 2);
+    assert_eq!(harness.accepted(voting("range")).0, 3);
+}
+
+#[test]
+fn assignment_epoch_catches_up_when_the_last_member_leaves() {
+    let mut harness = Harness::new();
+    harness.accepted(joining("a"));
+    harness.accepted(heartbeat("a", -1));
+    harness.restart();
+    let group = harness.describe_consumer_group();
+    assert_eq!((group.group_epoch, group.assignment_epoch), (3, 3));
+}
+
+#[test]
 fn static_member_is_replaced_without_a_rebalance_after_it_has_left() {
     let mut harness = Harness::new();
     harness.accepted(as_instance("i", joining("a")));
