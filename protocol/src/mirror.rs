@@ -99,6 +99,11 @@ impl Continuation {
         self.position
     }
 
+    /// Returns the offset after the last batch.
+    pub fn end(&self) -> Offset {
+        self.end
+    }
+
     pub fn is_empty(&self) -> bool {
         self.position == self.end
     }

@@ -35,8 +35,8 @@ const LOCATED_PER_ROUND: usize = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const SLOW_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// The time without a fetch after which a position is checked again. A source without topic IDs could have recreated
-/// the topic meanwhile.
+/// How long a copy may be behind before its position is checked again. The source could have removed the batches of an
+/// open transaction meanwhile, and one without topic IDs could have recreated the topic.
 const POSITION_LIFETIME: Duration = Duration::from_secs(30);
 
 pub(crate) type Assignment = BTreeMap<TopicPartition, TopicIds>;
@@ -44,6 +44,7 @@ pub(crate) type Assignment = BTreeMap<TopicPartition, TopicIds>;
 struct CopiedPartition {
     ids: TopicIds,
     state: CopyState,
+    orphans: Orphans,
 }
 
 enum CopyState {
@@ -59,8 +60,8 @@ struct Cursor {
     source_id: TopicId,
     /// The source's epoch when the position was checked. Any truncation begins another epoch, which fails the fetch.
     leader_epoch: i32,
-    orphans: Orphans,
-    fetched_at: Instant,
+    /// When the position was checked, or when a fetch last reached the end of the source.
+    checked_at: Instant,
     /// When a fetch last returned records. A response is filled in the order of the request.
     served_at: Option<Instant>,
 }
@@ -81,7 +82,7 @@ impl<'a> Copier<'a> {
         self.partitions.retain(|partition, copied| assignment.get(partition) == Some(&copied.ids));
         for (partition, ids) in assignment {
             let state = CopyState::Unlocated { retry_at: Instant::now() };
-            self.partitions.entry(partition).or_insert(CopiedPartition { ids, state });
+            self.partitions.entry(partition).or_insert(CopiedPartition { ids, state, orphans: Orphans::default() });
         }
     }
 
@@ -97,7 +98,7 @@ impl<'a> Copier<'a> {
         let now = Instant::now();
         let deadlines = self.partitions.iter().map(|(partition, copied)| match &copied.state {
             CopyState::Unlocated { retry_at } => (*retry_at, partition),
-            CopyState::Copying(cursor) => (cursor.fetched_at + POSITION_LIFETIME, partition),
+            CopyState::Copying(cursor) => (cursor.checked_at + POSITION_LIFETIME, partition),
         });
         let mut due: Vec<_> = deadlines.filter(|(deadline, _)| *deadline <= now).collect();
         due.sort_unstable();
@@ -131,7 +132,7 @@ impl<'a> Copier<'a> {
         }
         for (partition, position) in locate(clusters, partitions) {
             match position.and_then(|position| self.begin(clusters, &partition, position)) {
-                Ok(cursor) => self.set_state(&partition, CopyState::Copying(cursor)),
+                Ok(cursor) => self.partition(&partition).state = CopyState::Copying(cursor),
                 Err(error) => self.fail(&partition, error),
             }
         }
@@ -139,7 +140,7 @@ impl<'a> Copier<'a> {
 
     /// Returns the cursor from which a partition is copied.
     fn begin(
-        &self,
+        &mut self,
         clusters: &mut Clusters,
         partition: &TopicPartition,
         position: Position,
@@ -169,13 +170,13 @@ impl<'a> Copier<'a> {
             let offsets = format!("{} to {}", copy.end, source.start - 1);
             self.shared.log(format!("warning: the source deleted offsets {offsets} of {name} before they were copied"));
         }
+        self.partition(partition).orphans.update(clusters, partition, &position)?;
         Ok(Cursor {
             end: copy.end,
             fetch_offset: copy.end.max(source.start),
             source_id: ids.source,
             leader_epoch: leader.epoch,
-            orphans: Orphans::find(clusters, partition, &position)?,
-            fetched_at: Instant::now(),
+            checked_at: Instant::now(),
             served_at: None,
         })
     }
@@ -197,20 +198,23 @@ impl<'a> Copier<'a> {
         if high_watermark >= 0 {
             self.update(partition, |progress| progress.source = Some(log_start_offset.max(0)..high_watermark));
         }
-        let cursor = self.cursor(partition);
-        cursor.fetched_at = Instant::now();
+        let Cursor { end, fetch_offset, .. } = *self.cursor(partition);
         let offset = |value| Offset::from_wire(value).unwrap_or(Offset::ZERO);
         // Unless the source is empty, its log start offset may be inside a batch.
-        let empty_end = if high_watermark == cursor.fetch_offset { cursor.fetch_offset } else { cursor.end };
+        let empty_end = if high_watermark == fetch_offset { fetch_offset } else { end };
         let records = data.records.unwrap_or_default();
-        let continuation = cursor.orphans.continue_copy(offset(cursor.end), records, offset(empty_end));
+        let continuation = self.partition(partition).orphans.continue_copy(offset(end), records, offset(empty_end));
         let continuation = continuation.map_err(|error| {
             let message = format!("{}: {error}", partition_name(partition));
             let is_overlap = matches!(error, OrphanError::Continuation(ContinuationError::Overlap { .. }));
             if is_overlap { CopyError::Diverged(message) } else { CopyError::Failed(message) }
         })?;
+        let cursor = self.cursor(partition);
+        if (0..=continuation.end().get()).contains(&high_watermark) {
+            cursor.checked_at = Instant::now();
+        }
         if !continuation.is_empty() {
-            cursor.served_at = Some(cursor.fetched_at);
+            cursor.served_at = Some(Instant::now());
         }
         Ok(continuation)
     }
@@ -248,7 +252,7 @@ impl<'a> Copier<'a> {
         cursor.end = end;
         cursor.fetch_offset = cursor.fetch_offset.max(end);
         self.update(partition, |progress| {
-            progress.copy = progress.copy.as_ref().map(|copy| copy.start..end);
+            progress.copy = Some(progress.copy.as_ref().map_or(0, |copy| copy.start)..end);
             progress.succeed();
         });
     }
@@ -259,21 +263,21 @@ impl<'a> Copier<'a> {
             progress.lasting_failure().is_some()
         });
         let delay = if is_lasting == Some(true) { SLOW_RETRY_DELAY } else { RETRY_DELAY };
-        self.set_state(partition, CopyState::Unlocated { retry_at: Instant::now() + delay });
+        self.partition(partition).state = CopyState::Unlocated { retry_at: Instant::now() + delay };
     }
 
     fn update(&self, partition: &TopicPartition, change: impl FnOnce(&mut PartitionProgress)) {
         self.shared.update(partition, self.partitions[partition].ids, change);
     }
 
-    fn set_state(&mut self, partition: &TopicPartition, state: CopyState) {
-        self.partitions.get_mut(partition).expect("the partition is assigned").state = state;
+    fn partition(&mut self, partition: &TopicPartition) -> &mut CopiedPartition {
+        self.partitions.get_mut(partition).expect("the partition is assigned")
     }
 
     fn cursor(&mut self, partition: &TopicPartition) -> &mut Cursor {
-        match self.partitions.get_mut(partition).map(|copied| &mut copied.state) {
-            Some(CopyState::Copying(cursor)) => cursor,
-            _ => unreachable!("only located partitions are fetched"),
+        match &mut self.partition(partition).state {
+            CopyState::Copying(cursor) => cursor,
+            CopyState::Unlocated { .. } => unreachable!("only located partitions are fetched"),
         }
     }
 }

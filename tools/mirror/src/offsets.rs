@@ -26,7 +26,7 @@ pub struct CopiedGroups {
     pub groups: BTreeSet<String>,
     /// Those of them that have members in the source.
     pub active: BTreeSet<String>,
-    /// Those of them that keep a higher offset, which a consumer has committed in the target.
+    /// Those of them that keep a higher offset, because they have committed it in the target or have members there.
     pub ahead: BTreeSet<String>,
     pub(crate) problems: BTreeSet<String>,
 }
@@ -83,6 +83,7 @@ impl OffsetSync {
         let commits: CommittedOffsets = commits.collect();
         let is_behind =
             commits.iter().any(|(key, wanted)| copies.get(key).is_none_or(|copy| copy.offset < wanted.offset));
+        let mut is_refused = false;
         if !commits.is_empty() {
             let has_members = |code| matches!(code, ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress);
             match clusters.target.on_coordinator(group, |client| client.commit_offsets_with_metadata(group, &commits)) {
@@ -91,17 +92,20 @@ impl OffsetSync {
                 Err(_) if self.is_final && is_behind => {
                     return Err(CopyError::Failed("it has active members in the target; stop them first".to_owned()));
                 }
-                _ => {}
+                result => is_refused = result.is_err(),
             }
         }
         let is_ahead = originals.iter().any(|(partition, original)| {
-            !commits.contains_key(partition) && copies.get(partition).is_some_and(|copy| copy.offset > original.offset)
+            (is_refused || !commits.contains_key(partition))
+                && copies.get(partition).is_some_and(|copy| copy.offset > original.offset)
         });
         let is_active = !["", "Empty", "Dead"].contains(&listed.group_state.as_str());
         result.groups.insert(group.to_owned());
         result.ahead.extend(is_ahead.then(|| group.to_owned()));
         result.active.extend(is_active.then(|| group.to_owned()));
-        copied.extend(originals.into_iter().map(|(partition, original)| (partition, original.offset)));
+        if !is_refused {
+            copied.extend(originals.into_iter().map(|(partition, original)| (partition, original.offset)));
+        }
         Ok(())
     }
 }

@@ -7,19 +7,21 @@
 //! Aborting an orphan is right whatever its outcome was, because it hides only records that the source no longer has.
 //! The abort marker needs an offset that the source does not use, so it goes into the next gap.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use sakia_client::{Client, ClientError, TopicPartition};
 use sakia_protocol::batch::{BatchHeader, StoredBatch, headers};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::mirror::{Continuation, ContinuationError};
-use sakia_protocol::transaction::TxnMarker;
 
 use crate::Clusters;
 use crate::position::{CopyError, Position, on_leader, read_batches};
-use crate::target::{OpenTransaction, open_transactions};
+use crate::target::{OpenTransaction, check_log_end, open_transactions, retry_unless};
 
-/// The size of each read in the search for a transaction's batches. The first one usually has such a batch.
-const SEARCH_BYTES: i32 = 64 << 10;
+/// The sizes of the reads in the search for a transaction's batches. The first one usually has such a batch.
+const FIRST_READ_BYTES: i32 = 64 << 10;
+const LATER_READ_BYTES: i32 = 4 << 20;
 
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum OrphanError {
@@ -32,29 +34,35 @@ pub(crate) enum OrphanError {
     LostMarker,
 }
 
-/// The abort markers for the orphans of one partition.
+/// The orphans of one partition.
 #[derive(Default, Debug)]
-pub(crate) struct Orphans(Vec<TxnMarker>);
+pub(crate) struct Orphans {
+    transactions: Vec<OpenTransaction>,
+    /// The source has no batch of these transactions below this offset, so the next search for them begins here.
+    searched_end: i64,
+}
 
 impl Orphans {
-    pub(crate) fn find(
+    /// Finds the orphans of a copy at this position.
+    pub(crate) fn update(
+        &mut self,
         clusters: &mut Clusters,
         partition: &TopicPartition,
         position: &Position,
-    ) -> Result<Self, CopyError> {
-        if position.copy.end == 0 {
-            return Ok(Self::default());
-        }
-        let mut markers = Vec::new();
-        for open in
-            on_leader(&mut clusters.target, partition, |it| open_transactions(it, partition), CopyError::at_target)?
-        {
-            let search = |client: &mut Client| has_copied_batch(client, partition, position, &open);
+    ) -> Result<(), CopyError> {
+        let end = position.copy.end;
+        let describe = |client: &mut Client| open_transactions_at(client, partition, end);
+        let mut transactions = Vec::new();
+        for open in on_leader(&mut clusters.target, partition, describe, CopyError::at_target)? {
+            let start = if self.transactions.contains(&open) { self.searched_end } else { open.first_offset };
+            let offsets = start.max(position.source.start)..end;
+            let search = |client: &mut Client| has_batch(client, partition, offsets, &open);
             if !on_leader(&mut clusters.source, partition, search, CopyError::at_source)? {
-                markers.push(open.abort_marker);
+                transactions.push(open);
             }
         }
-        Ok(Self(markers))
+        *self = Self { transactions, searched_end: end };
+        Ok(())
     }
 
     /// Returns the batches that continue a copy which ends at `end`. While there are orphans, they are either those
@@ -65,7 +73,8 @@ impl Orphans {
         records: Bytes,
         empty_end: Offset,
     ) -> Result<Continuation, OrphanError> {
-        if self.0.is_empty() && !records.is_empty() {
+        self.searched_end = end.get();
+        if self.transactions.is_empty() && !records.is_empty() {
             return Ok(Continuation::new(end, records)?);
         }
         let batches: Vec<StoredBatch<'_>> = headers(&records).collect();
@@ -78,7 +87,11 @@ impl Orphans {
             (None, None) => return Ok(Continuation::new(end, records)?),
         };
         if gap_end > end {
-            let markers = self.take_for_gap(gap_end.get() - end.get(), &batches)?;
+            // An orphan cannot be left to its producer's next marker, which may belong to a later transaction.
+            if usize::try_from(gap_end.get() - end.get()).is_ok_and(|offsets| offsets < self.transactions.len()) {
+                return Err(OrphanError::LostMarker);
+            }
+            let markers = self.transactions.drain(..).map(|open| open.abort_marker).collect();
             return Ok(Continuation::without_records(end, gap_end)?.with_markers(markers));
         }
         let mut next = end;
@@ -88,52 +101,56 @@ impl Orphans {
                 break;
             }
             // No offset is missing before this batch, so it continues or ends its producer's transaction.
-            let orphans = self.0.len();
-            self.0.retain(|marker| !is_of_producer(header, marker));
-            if self.0.len() < orphans && header.attributes.is_control() && header.record_count == 0 {
+            let is_orphaned = self.transactions.iter().any(|open| is_of_producer(header, open));
+            if is_orphaned && header.attributes.is_control() && header.record_count == 0 {
                 return Err(OrphanError::LostMarker);
             }
+            self.transactions.retain(|open| !is_of_producer(header, open));
             next = header.next_offset();
             len += header.len;
         }
         Ok(Continuation::new(end, records.slice(..len))?)
     }
+}
 
-    /// Returns the markers for a gap of this many offsets, the most urgent one last. If they do not all fit, the
-    /// transactions that the `following` batches end are left to their own markers.
-    fn take_for_gap(&mut self, offsets: i64, following: &[StoredBatch<'_>]) -> Result<Vec<TxnMarker>, OrphanError> {
-        let has_own_marker = |marker: &TxnMarker| {
-            let next = following.iter().map(|batch| &batch.header).find(|batch| is_of_producer(batch, marker));
-            next.is_some_and(|batch| batch.attributes.is_control() && batch.record_count > 0)
-        };
-        let (mut markers, urgent): (Vec<_>, Vec<_>) = std::mem::take(&mut self.0).into_iter().partition(has_own_marker);
-        if usize::try_from(offsets).is_ok_and(|offsets| offsets < urgent.len()) {
-            return Err(OrphanError::LostMarker);
-        }
-        markers.extend(urgent);
-        Ok(markers)
+fn is_of_producer(batch: &BatchHeader, open: &OpenTransaction) -> bool {
+    batch.producer.is_some_and(|producer| producer.id == open.abort_marker.producer.id)
+}
+
+/// Returns the transactions that are open at the committed `end` of a copy.
+///
+/// A leader describes those at the end of its log, so this fails while it has batches that could still be truncated.
+fn open_transactions_at(
+    target: &mut Client,
+    partition: &TopicPartition,
+    end: i64,
+) -> Result<Vec<OpenTransaction>, ClientError> {
+    if end == 0 {
+        return Ok(Vec::new());
     }
+    let transactions = open_transactions(target, partition)?;
+    check_log_end(target, partition, end)?;
+    let is_below_end = transactions.iter().all(|open| open.first_offset < end);
+    retry_unless(is_below_end, partition, "a transaction begins after the committed end of the copy")?;
+    Ok(transactions)
 }
 
-fn is_of_producer(batch: &BatchHeader, marker: &TxnMarker) -> bool {
-    batch.producer.is_some_and(|producer| producer.id == marker.producer.id)
-}
-
-/// Returns whether the source still has one of the batches that the copy has of an open transaction.
-fn has_copied_batch(
+/// Returns whether the source has a batch of a transaction's producer at these offsets.
+fn has_batch(
     source: &mut Client,
     partition: &TopicPartition,
-    position: &Position,
+    mut offsets: Range<i64>,
     open: &OpenTransaction,
 ) -> Result<bool, ClientError> {
-    let mut offset = open.first_offset.max(position.source.start);
-    while offset < position.copy.end {
-        for batch in read_batches(source, partition, offset, SEARCH_BYTES)? {
-            if batch.base_offset.get() < position.copy.end && is_of_producer(&batch, &open.abort_marker) {
+    let mut bytes = FIRST_READ_BYTES;
+    while !offsets.is_empty() {
+        for batch in read_batches(source, partition, offsets.start, bytes)? {
+            if batch.base_offset.get() < offsets.end && is_of_producer(&batch, open) {
                 return Ok(true);
             }
-            offset = batch.next_offset().get().max(offset + 1);
+            offsets.start = batch.next_offset().get().max(offsets.start + 1);
         }
+        bytes = LATER_READ_BYTES;
     }
     Ok(false)
 }
@@ -144,7 +161,7 @@ mod tests {
         BatchBuilder, BatchProducer, Compression, NewRecord, TimestampSource, write_empty_batch,
     };
     use sakia_protocol::ids::LeaderEpoch;
-    use sakia_protocol::transaction::{TxnProducer, TxnResult};
+    use sakia_protocol::transaction::{TxnMarker, TxnProducer, TxnResult};
 
     use super::*;
 
@@ -180,7 +197,8 @@ mod tests {
 
     /// Copies `source` from offset 2 on, and describes the result in the same way, with `a` for an abort marker.
     fn copy(orphans: &[i64], source: &str) -> Result<String, OrphanError> {
-        let mut orphans = Orphans(orphans.iter().map(|id| marker(*id, TxnResult::Abort)).collect());
+        let open = |id: &i64| OpenTransaction { first_offset: 0, abort_marker: marker(*id, TxnResult::Abort) };
+        let mut orphans = Orphans { transactions: orphans.iter().map(open).collect(), searched_end: 2 };
         let source = log(source);
         let mut end = Offset::new(2);
         let mut words = Vec::new();
@@ -206,6 +224,7 @@ mod tests {
     fn orphan_is_aborted_in_the_next_gap() {
         assert_eq!(copy(&[1], "4d1 5c1").unwrap(), "2a1 3f0 4d1 5c1");
         assert_eq!(copy(&[1], "2d2 4d1 6c1").unwrap(), "2d2 3a1 4d1 5f0 6c1");
+        assert_eq!(copy(&[1, 2], "4d3").unwrap(), "2a2 3a1 4d3");
         assert_eq!(copy(&[1], "2d2 3f0 4d1").unwrap(), "2d2 3a1 4d1");
     }
 
@@ -216,14 +235,9 @@ mod tests {
     }
 
     #[test]
-    fn small_gap_goes_to_the_orphan_that_has_no_marker_of_its_own() {
-        assert_eq!(copy(&[1, 2], "3c2 4d3").unwrap(), "2a1 3c2 4d3");
-        assert_eq!(copy(&[1, 2], "3c1 4d3").unwrap(), "2a2 3c1 4d3");
-    }
-
-    #[test]
     fn orphan_that_cannot_be_ended_stops_the_copy() {
         assert_eq!(copy(&[1, 2], "3d3"), Err(OrphanError::LostMarker));
+        assert_eq!(copy(&[1, 2], "3d3 5c1 6c2"), Err(OrphanError::LostMarker), "5c1 may end a later transaction");
         assert_eq!(copy(&[1], "2e1 3d1"), Err(OrphanError::LostMarker));
     }
 }

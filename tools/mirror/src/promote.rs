@@ -8,16 +8,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use sakia_client::{
-    Bootstrap, Client, ClientError, ClusterClient, PartitionOffsets, TopicPartition, check, partition_name,
+    Bootstrap, Client, ClientError, ClusterClient, Isolation, PartitionOffsets, TopicPartition, check, partition_name,
 };
 use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
-use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 use sakia_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 
 use crate::offsets::{CopiedGroups, OffsetSync};
 use crate::position::{CopyError, Position, locate, on_each};
-use crate::target::{LeaderState, TargetTopics, describe_topics, partitions_of, selected_topics, source_identity};
+use crate::target::{
+    LeaderState, TargetTopics, describe_topics, partitions_of, retry_unless, selected_topics, source_identity,
+};
 use crate::{Clusters, MirrorError, NamePattern, TopicSelection, connect_to_source, connect_to_target, target};
 
 /// How long the source must have received no records, as a sign that its producers have stopped.
@@ -37,6 +39,8 @@ pub struct Readiness {
     pub lag: u64,
     /// The selected topics of the source that had no copy when the promotion began.
     pub left_out: BTreeSet<String>,
+    /// The selected topics of the source that the target has without mirroring them.
+    pub unmirrored: BTreeSet<String>,
     /// Whether waiting cannot help, because a source was truncated, recreated or deleted.
     is_final: bool,
     /// The partitions whose copies are the same logs as their sources.
@@ -128,10 +132,9 @@ impl Promotion {
         }
         let metadata = clusters.source.refresh(None).map_err(|error| CopyError::at_source(&error))?;
         let sources = selected_topics(&metadata, &self.selection);
-        let is_left_out = |name: &&&str| {
-            !self.topics.contains_key(**name) && targets.get(**name).is_none_or(|it| it.state != MirrorState::None)
-        };
-        readiness.left_out = sources.keys().filter(is_left_out).map(|name| (*name).to_owned()).collect();
+        let others = sources.keys().filter(|name| !self.topics.contains_key(**name)).map(|name| (*name).to_owned());
+        (readiness.unmirrored, readiness.left_out) =
+            others.partition(|name| targets.get(name).is_some_and(|topic| topic.state == MirrorState::None));
         if self.selection.pattern.is_some() && !readiness.left_out.is_empty() {
             readiness.is_final = true;
             readiness.missing.extend(readiness.left_out.iter().map(|name| format!("{name} matches, but has no copy")));
@@ -261,13 +264,8 @@ fn abort_transactions(client: &mut Client, partition: &TopicPartition) -> Result
         }
     }
     // An earlier marker, of the source or of an attempt that timed out, could still be lost with this leader.
-    let leader = target::describe_leaders(client, &[(partition, &())])?.remove(partition).transpose()?;
-    let is_committed = leader.is_some_and(|leader| leader.high_watermark == leader.log_end_offset);
-    retry_unless(is_committed, partition, "the end of the log is not committed").map(|()| request.markers.len())
-}
-
-/// Returns an error that the client retries, unless `condition` holds.
-fn retry_unless(condition: bool, partition: &TopicPartition, reason: &str) -> Result<(), ClientError> {
-    let code = if condition { ErrorCode::None } else { ErrorCode::RequestTimedOut };
-    check(code.code(), &partition_name(partition), Some(reason))
+    // The last stable offset passes a transaction only once its marker is committed.
+    let stable =
+        client.partition_offsets([partition], LATEST, Isolation::ReadCommitted)?.remove(partition).transpose()?;
+    target::check_log_end(client, partition, stable.unwrap_or(-1)).map(|()| request.markers.len())
 }

@@ -203,6 +203,20 @@ pub(crate) fn heartbeat(
     Ok(results.collect())
 }
 
+/// Fails unless the connected broker leads a partition, and has written nothing after `end`.
+pub(crate) fn check_log_end(client: &mut Client, partition: &TopicPartition, end: i64) -> Result<(), ClientError> {
+    let leader = describe_leaders(client, &[(partition, &())])?.remove(partition).transpose()?;
+    let is_at_end = leader.is_some_and(|leader| leader.log_end_offset == end);
+    retry_unless(is_at_end, partition, "the end of the log is not committed")
+}
+
+/// Returns an error that the client retries, unless `condition` holds.
+pub(crate) fn retry_unless(condition: bool, partition: &TopicPartition, reason: &str) -> Result<(), ClientError> {
+    let code = if condition { ErrorCode::None } else { ErrorCode::RequestTimedOut };
+    check(code.code(), &partition_name(partition), Some(reason))
+}
+
+#[derive(PartialEq, Eq, Debug)]
 pub(crate) struct OpenTransaction {
     pub(crate) first_offset: i64,
     pub(crate) abort_marker: TxnMarker,

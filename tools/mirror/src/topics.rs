@@ -126,8 +126,8 @@ pub(crate) fn sync(
         sync.topics.insert(name.clone(), stopped(copy, CopyError::Failed(message)));
     }
     for (name, source) in sources {
-        let Some(original) = originals.of(name) else { continue };
-        let unsupported = original.overrides.iter().filter(|(key, value)| !is_supported(key, value));
+        let original = originals.of(name);
+        let unsupported = original.iter().flat_map(|it| it.overrides).filter(|(key, value)| !is_supported(key, value));
         sync.problems.extend(
             unsupported.map(|(key, value)| {
                 format!("{key}={value} of {name} is not copied, because Sakia does not support it")
@@ -135,6 +135,7 @@ pub(crate) fn sync(
         );
         let identity = source_identity(&metadata, source);
         let Some(copy) = targets.get(name) else {
+            let Some(original) = original else { continue };
             match clusters.target.on_any_broker(|it| create(it, source, identity, original.overrides, options, shared))
             {
                 Ok(()) => sync.has_changed = true,
@@ -151,8 +152,11 @@ pub(crate) fn sync(
         } else if copy.source != identity {
             let message = format!("the source of {name} was deleted and created again");
             sync.topics.insert(name.to_owned(), stopped(copy, CopyError::Diverged(message)));
-        } else if let Some(copied) = copies.of(name) {
-            let changes = config_changes(original, copied, options);
+        } else {
+            // Records are copied even while configs cannot be read.
+            let configs = original.zip(copies.of(name));
+            let changes =
+                configs.map(|(original, copied)| config_changes(original, copied, options)).unwrap_or_default();
             let updated = clusters.target.on_any_broker(|client| update(client, name, source, copy, &changes, shared));
             sync.has_changed |= updated.as_ref().is_ok_and(|has_changed| *has_changed);
             let leaders = source.partitions.iter().map(|partition| (partition.partition_index, partition.leader_id));

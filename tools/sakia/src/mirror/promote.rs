@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, value_parser};
 use sakia_admin::format;
 use sakia_admin::mirror::MirrorCondition;
-use sakia_mirror::{CopiedGroups, MirrorError, NamePattern, Promotion};
+use sakia_mirror::{CopiedGroups, MirrorError, NamePattern, Promotion, Readiness};
 use serde_json::json;
 
 use super::{SourceArgs, TopicArgs};
@@ -93,7 +93,7 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
             CopiedGroups::default()
         }
     };
-    missing.extend(readiness.missing);
+    missing.extend(readiness.missing.iter().cloned());
     let interrupted = |error: MirrorError| CliError::failed(format!("{error}; run the command again to finish"));
     missing.extend(promotion.fence().map_err(interrupted)?);
     let markers = promotion.finish().map_err(interrupted)?;
@@ -104,10 +104,11 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         "groups_active_in_source": copied.active,
         "groups_ahead_in_target": copied.ahead,
         "topics_without_copy": readiness.left_out,
+        "topics_not_mirrored": readiness.unmirrored,
         "abort_markers": markers,
         "missing": missing,
     });
-    print(output, &value, || describe(&topics, &copied, markers, &readiness.left_out, &missing))?;
+    print(output, &value, || describe(&topics, &copied, markers, &readiness, &missing))?;
     if !missing.is_empty() && !args.force {
         return Err(CliError::failed("the topics were promoted, but the source changed or failed meanwhile"));
     }
@@ -132,7 +133,7 @@ fn describe(
     topics: &[String],
     copied: &CopiedGroups,
     markers: usize,
-    left_out: &BTreeSet<String>,
+    readiness: &Readiness,
     missing: &BTreeSet<String>,
 ) -> String {
     let mut lines = vec![format!("promoted {}", abbreviate(topics, ", "))];
@@ -148,7 +149,11 @@ fn describe(
             &copied.ahead,
             "warning: these groups keep higher offsets from the target, which `sakia group seek` can change",
         ),
-        (left_out, "warning: these topics of the source have no copy"),
+        (&readiness.left_out, "warning: these topics of the source have no copy"),
+        (
+            &readiness.unmirrored,
+            "warning: these topics were promoted earlier, or created in the target and never copied",
+        ),
         (missing, "missing"),
     ];
     for (items, label) in lists.into_iter().filter(|(items, _)| !items.is_empty()) {
