@@ -17,8 +17,11 @@ use crate::process::{Process, wait_until, write_file};
 use crate::results::Target::AtLeast;
 use crate::runner::{measure, workload};
 
+/// MirrorMaker's workers form a group in the target, which has one broker.
+const CONFIGS: &[&str] = &["offsets.topic.replication.factor=1"];
+
 pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
-    let start = |product| Cluster::start(&ClusterSpec::without_bucket(product, 1, &[]), options);
+    let start = |product| Cluster::start(&ClusterSpec::without_bucket(product, 1, CONFIGS), options);
     let mut source = start(Product::Kafka)?;
     let load = workload("mirror-fill", options)?;
     let topics = [(); 2].map(|()| source.create_topic_for(&load, &[]));
