@@ -79,6 +79,7 @@ class SecureListeners:
             "sasl.enabled.mechanisms": ",".join(MECHANISMS),
             "sasl.oauthbearer.jwks.endpoint.url": self.jwks_url,
             "sasl.oauthbearer.expected.audience": AUDIENCE,
+            "sasl.oauthbearer.allow.unverified.issuer": "true",
         }
         for minor in (2, 3):
             config[f"listener.name.tls1{minor}.ssl.enabled.protocols"] = f"TLSv1.{minor}"
