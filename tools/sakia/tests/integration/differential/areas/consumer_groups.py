@@ -90,8 +90,9 @@ def join(session, version):
     values = {"subscribed_topic_regex": ["[", "a)|(b"]}
     session.vary("new group", HEARTBEAT, version, lambda: heartbeat(session.name("group"), topic), values)
     if version >= 1:
-        request = heartbeat(session.name("group"), topic, subscribed_topic_names=None, subscribed_topic_regex="none")
-        session.call("by regex", HEARTBEAT, version, request)
+        # A vote for another assignor would start an epoch by itself.
+        fields = {"subscribed_topic_names": None, "subscribed_topic_regex": "none", "server_assignor": None}
+        session.call("by regex", HEARTBEAT, version, heartbeat(session.name("group"), topic, **fields))
 
 
 @area.scenario(HEARTBEAT)
