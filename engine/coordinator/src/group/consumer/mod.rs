@@ -551,8 +551,9 @@ impl ConsumerGroup {
         owned: Option<&BTreeSet<TopicIdPartition>>,
         update: &mut GroupUpdate<'_>,
     ) -> bool {
-        let votes_anew = metadata.as_ref().is_some_and(|new| new.assignor != self.members[member_id].metadata.assignor);
-        let previous_assignor = votes_anew.then(|| self.assignor(&update.config));
+        let is_new_vote =
+            metadata.as_ref().is_some_and(|new| new.assignor != self.members[member_id].metadata.assignor);
+        let previous_assignor = is_new_vote.then(|| self.assignor(&update.config));
         let has_subscription_changed = metadata.is_some_and(|metadata| self.set_metadata(member_id, metadata, update));
         let has_assignor_changed = previous_assignor.is_some_and(|previous| previous != self.assignor(&update.config));
         if let Some(principal) = &update.principal {
