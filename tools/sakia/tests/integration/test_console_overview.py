@@ -38,7 +38,8 @@ def line(browser, title, index=0):
 
 
 def integral(rates):
-    matches = [re.fullmatch(r"([\d.,]+) ?(\w*)/s", rate) for rate in rates if rate]
+    matches = [re.fullmatch(r"<?([\d.,]+) ?(\w*)/s", rate) for rate in rates if rate]
+    assert all(matches), rates
     return sum(float(match[1].replace(",", "")) * FACTORS[match[2]] for match in matches) * INTERVAL
 
 
