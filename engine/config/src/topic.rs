@@ -199,8 +199,9 @@ impl TopicConfig {
     /// Returns whether a closed segment is due for tiered storage, given the age of its latest record and the size of
     /// the later segments.
     ///
-    /// Local retention waits for the copy, so it caps the lag. With `remote.wal.ack=object` there is no lag, because a
-    /// segment that has not been copied prevents the deletion of all later WAL objects (R22).
+    /// A segment is due once it reaches `remote.copy.lag.*` or a limit of local retention, which cannot delete it
+    /// before it is copied. With `remote.wal.ack=object` it is due at once, because a segment that has not been copied
+    /// prevents the deletion of all later WAL objects (R22).
     pub fn is_copy_due(&self, age: Duration, later_bytes: u64) -> bool {
         let local = self.local_retention_limits();
         self.wal_ack == WalAck::Object

@@ -326,6 +326,11 @@ impl Prices {
         bytes as f64 / GIB * self.cross_zone_gib
     }
 
+    /// Like [`Self::cross_zone`], for a month at this rate.
+    pub fn cross_zone_per_month(&self, bytes_per_second: f64) -> f64 {
+        bytes_per_second * MONTH_SECONDS / GIB * self.cross_zone_gib
+    }
+
     fn wal_storage_cost(&self, usage: &Usage, sent_bytes: u64) -> f64 {
         let SequencedWalUsage { sent_bytes: sequenced, byte_seconds } = usage.sequenced;
         let by_age = self.storage(sent_bytes.saturating_sub(sequenced), usage.retention);

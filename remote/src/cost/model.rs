@@ -233,7 +233,7 @@ pub struct Clients {
 impl Clients {
     /// Returns the monthly cost of their cross-zone traffic, which does not depend on how records are replicated.
     pub fn costs(&self, workload: &Workload, prices: &Prices) -> [LineItem; 2] {
-        let all_records = workload.bytes_per_second * MONTH_SECONDS / GIB * prices.cross_zone_gib;
+        let all_records = prices.cross_zone_per_month(workload.bytes_per_second);
         let line = |name, copies: u32, zones_served: u32| {
             let crossing = f64::from(self.zones.saturating_sub(zones_served)) / f64::from(self.zones);
             let dollars = all_records * f64::from(copies) * crossing;
@@ -372,7 +372,7 @@ pub fn replication_costs(traffic: &Traffic, prices: &Prices) -> CostEstimate {
     let thousands = |requests_per_second: f64| requests_per_second * MONTH_SECONDS / 1000.0;
     let stored_gib = traffic.objects * traffic.object_size * traffic.retention.as_secs_f64() / GIB;
     let bucket = |name, remote_wal| LineItem { name, direct: 0.0, remote_wal };
-    let direct = gib(traffic.cross_zone_bytes) * prices.cross_zone_gib;
+    let direct = prices.cross_zone_per_month(traffic.cross_zone_bytes);
     CostEstimate {
         lines: vec![
             LineItem { name: "replication across zones", direct, remote_wal: 0.0 },

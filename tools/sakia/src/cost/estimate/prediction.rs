@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sakia_remote::cost::model::{Clients, RelayEstimate, UploadSettings, Workload, replication_costs};
-use sakia_remote::cost::{GIB, LARGE_BATCH_BYTES, MEDIUM_BATCH_BYTES, MONTH_SECONDS, Prices};
+use sakia_remote::cost::{LARGE_BATCH_BYTES, MEDIUM_BATCH_BYTES, Prices};
 use serde::Serialize;
 
 use super::AssumedArgs;
@@ -153,9 +153,9 @@ impl PartitionLoad<'_> {
         tuned: Option<BucketPrice>,
         prices: &Prices,
     ) {
-        let direct = network_cost(self.cross_zone_replication, prices);
-        let producers = network_cost(self.cross_zone_producers, prices);
-        let consumers = network_cost(self.cross_zone_consumers, prices);
+        let direct = prices.cross_zone_per_month(self.cross_zone_replication);
+        let producers = prices.cross_zone_per_month(self.cross_zone_producers);
+        let consumers = prices.cross_zone_per_month(self.cross_zone_consumers);
         let replication = |price: Option<BucketPrice>| price.map_or(direct, |price| price.replication * self.rate);
         let plain = plain.filter(|_| self.can_use_bucket(false));
         let tuned = tuned.filter(|_| self.can_use_bucket(true));
@@ -169,10 +169,6 @@ impl PartitionLoad<'_> {
         topic.sakia_tuned += replication(tuned) + relays.unwrap_or(producers) + consumers;
         topic.uses_relays |= relays.is_some();
     }
-}
-
-fn network_cost(bytes_per_second: f64, prices: &Prices) -> f64 {
-    bytes_per_second * MONTH_SECONDS / GIB * prices.cross_zone_gib
 }
 
 /// Returns an estimate without any traffic yet, and the topic's bytes per offset.
@@ -240,7 +236,7 @@ fn bucket_price(
         ..Workload::new(rate, followers)
     };
     let bucket = replication_costs(&workload.traffic(settings, prices), prices).total().remote_wal;
-    if bucket >= network_cost(sum(|load| load.cross_zone_replication), prices) {
+    if bucket >= prices.cross_zone_per_month(sum(|load| load.cross_zone_replication)) {
         return None;
     }
     let clients =
