@@ -81,17 +81,16 @@ impl Continuation {
         Ok(Self { records, position, end, markers: Vec::new() })
     }
 
-    /// Continues a log that ends at `position` with fillers up to `end`.
-    pub fn without_records(position: Offset, end: Offset) -> Result<Self, ContinuationError> {
+    /// Continues a log that ends at `position` up to `end`, first with `markers` and then with fillers. The markers end
+    /// transactions whose own markers the source may have deleted.
+    ///
+    /// # Panics
+    /// Panics if the gap has fewer offsets than there are markers.
+    pub fn for_gap(position: Offset, end: Offset, markers: Vec<TxnMarker>) -> Result<Self, ContinuationError> {
         check_gap(position, end)?;
-        Ok(Self { records: Bytes::new(), position, end: end.max(position), markers: Vec::new() })
-    }
-
-    /// Spends the first offsets of a gap at the start on `markers`, as far as they suffice. This ends transactions
-    /// whose own markers the source may have deleted.
-    #[must_use]
-    pub fn with_markers(self, markers: Vec<TxnMarker>) -> Self {
-        Self { markers, ..self }
+        let end = end.max(position);
+        assert!(i64::try_from(markers.len()).is_ok_and(|count| count <= end.get() - position.get()));
+        Ok(Self { records: Bytes::new(), position, end, markers })
     }
 
     /// Returns the offset after the batches that have been taken.
@@ -119,7 +118,6 @@ impl Continuation {
                 copy.extend_from_slice(&self.records.split_to(std::mem::take(&mut taken_bytes)));
                 self.fill(gap_end, &mut copy);
             } else if let Some(batch) = next {
-                self.markers.clear();
                 taken_bytes += batch.len;
                 self.position = batch.next_offset();
             } else {
@@ -215,7 +213,7 @@ mod tests {
     }
 
     fn filler(base: i64, end: i64) -> Bytes {
-        Continuation::without_records(Offset::new(base), Offset::new(end)).unwrap().take(1)
+        Continuation::for_gap(Offset::new(base), Offset::new(end), Vec::new()).unwrap().take(1)
     }
 
     fn continuing(position: i64, batches: &[Bytes]) -> Result<Continuation, ContinuationError> {
@@ -275,13 +273,12 @@ mod tests {
     }
 
     #[test]
-    fn markers_take_only_offsets_of_the_first_gap() {
+    fn markers_take_the_first_offsets_of_a_gap() {
         let producer = TxnProducer::from_wire(1, 0).unwrap();
         let marker = TxnMarker { producer, result: TxnResult::Abort, coordinator_epoch: 0 };
-        let with =
-            |count| continuing(0, &[batch(2, 1, b"a"), batch(5, 1, b"b")]).unwrap().with_markers(vec![marker; count]);
-        assert_eq!(spans(with(1), 9), [(0, 1, 1), (1, 2, 0), (2, 3, 1), (3, 5, 0), (5, 6, 1)]);
-        assert_eq!(spans(with(3), 9), [(0, 1, 1), (1, 2, 1), (2, 3, 1), (3, 5, 0), (5, 6, 1)]);
+        let with = |count| Continuation::for_gap(Offset::ZERO, Offset::new(3), vec![marker; count]).unwrap();
+        assert_eq!(spans(with(1), 9), [(0, 1, 1), (1, 3, 0)]);
+        assert_eq!(spans(with(3), 9), [(0, 1, 1), (1, 2, 1), (2, 3, 1)]);
     }
 
     #[test]

@@ -27,7 +27,7 @@ use crate::checkpoint::{CheckpointParseError, as_text};
 use crate::files::read_or_warn;
 use crate::index::SegmentIndex;
 use crate::retention::RetentionConfig;
-use crate::segment::{FileKind, Position, Segment, indexed};
+use crate::segment::{FileKind, Position, Segment, indexed, is_in_offset_range};
 use crate::segments::{SegmentStore, list_snapshots, write_index};
 use crate::tail::LogWriter;
 use crate::walk::walk;
@@ -151,7 +151,7 @@ fn split_into_segments(batches: Vec<Bytes>) -> Vec<Vec<Bytes>> {
         let mut position = 0;
         for step in walk(&piece) {
             let first = *base.get_or_insert(step.header.base_offset);
-            if step.header.last_offset().get() - first.get() > i64::from(i32::MAX) {
+            if !is_in_offset_range(first, step.header.last_offset()) {
                 pieces.push(piece.slice(start..position));
                 segments.push(std::mem::take(&mut pieces));
                 start = position;

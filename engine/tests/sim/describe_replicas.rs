@@ -80,6 +80,24 @@ fn totals_cover_all_shards_whichever_partitions_are_listed() {
     assert_eq!(missing[0].error_code, ErrorCode::UnknownTopicOrPartition.code());
 }
 
+/// The mirror relies on this to tell whether a leader's producer states include batches that can still be lost.
+#[test]
+fn log_end_offset_includes_unwritten_batches() {
+    let cluster = Cluster::started(1, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
+    let batch = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![0; 100_000])]);
+    let first = batch.clone();
+    run(&cluster, async move |kafka| {
+        kafka.create_topic("stalled", 1, 1, &[]).await;
+        kafka.send("stalled", &first).await;
+    });
+    cluster.brokers[0].machine.disk().slow(5 * SECOND);
+    let kafka = KafkaClient::new("writer", &cluster.hosts());
+    let unanswered = async move { kafka.send("stalled", &batch).await };
+    assert!(cluster.world.block_on(&cluster.client_machine, SECOND, unanswered).is_err());
+    let replica = describe(&cluster, 0, select("stalled", None, 1)).remove(0).partitions.remove(0);
+    assert_eq!((replica.high_watermark, replica.log_end_offset), (1, 2));
+}
+
 #[test]
 fn reason_for_direct_replication_follows_the_config_and_the_bucket() {
     let cluster = Cluster::started(2, &ClusterSpec::default());

@@ -176,6 +176,8 @@ pub struct ReplicaDescription {
     pub local_log_start_offset: i64,
     /// Present in all versions.
     pub high_watermark: i64,
+    /// Includes unwritten batches, as the producer states of DescribeProducers do.
+    ///
     /// Present in all versions.
     pub log_end_offset: i64,
     /// Present in all versions.

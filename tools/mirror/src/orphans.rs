@@ -92,7 +92,7 @@ impl Orphans {
                 return Err(OrphanError::LostMarker);
             }
             let markers = self.transactions.drain(..).map(|open| open.abort_marker).collect();
-            return Ok(Continuation::without_records(end, gap_end)?.with_markers(markers));
+            return Ok(Continuation::for_gap(end, gap_end, markers)?);
         }
         let mut next = end;
         let mut len = 0;

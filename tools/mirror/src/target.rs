@@ -203,7 +203,7 @@ pub(crate) fn heartbeat(
     Ok(results.collect())
 }
 
-/// Fails unless the connected broker leads a partition, and has written nothing after `end`.
+/// Fails unless the connected broker leads a partition, and has appended nothing after `end`.
 pub(crate) fn check_log_end(client: &mut Client, partition: &TopicPartition, end: i64) -> Result<(), ClientError> {
     let leader = describe_leaders(client, &[(partition, &())])?.remove(partition).transpose()?;
     let is_at_end = leader.is_some_and(|leader| leader.log_end_offset == end);

@@ -18,7 +18,7 @@ use super::filter::{
 use super::key_map::KeyMap;
 use super::segment_io::{BatchRun, SegmentScanner, SegmentWriter};
 use super::swap::{cleaned_path, discard_cleaned, on_cleaner_error, write_cleaned_indexes};
-use crate::segment::{FileKind, Position, millis};
+use crate::segment::{FileKind, Position, is_in_offset_range, millis};
 use crate::segments::SegmentStore;
 use crate::{Log, LogError};
 
@@ -316,7 +316,7 @@ fn group_len(segments: &[SegmentSpan], segment_bytes: u32) -> usize {
     let mut bytes = 0;
     let fits = |segment: &&SegmentSpan| {
         bytes += segment.len.in_file();
-        bytes <= u64::from(segment_bytes) && segment.next.get() - segments[0].base.get() <= i64::from(i32::MAX)
+        bytes <= u64::from(segment_bytes) && is_in_offset_range(segments[0].base, segment.next)
     };
     segments.iter().take_while(fits).count().max(1)
 }

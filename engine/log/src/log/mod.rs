@@ -26,7 +26,7 @@
 //! Unlike Kafka's `UnifiedLog`, the log has no high watermark. The partition owns it, and passes it as a bound.
 //!
 //! # Invariants
-//! - Only written offsets are served or reported outside the broker (R1).
+//! - Only written offsets are served, acknowledged or reported to other replicas (R1).
 //! - The bytes of a batch never change once it is appended (R5). The cleaner writes new files instead, and the journal
 //!   is fenced before bytes that it has recorded are discarded.
 //! - After a write or sync fails, every later operation fails (R6). The exception is a write that finds the disk full.
@@ -326,7 +326,7 @@ impl Log {
     }
 
     /// Returns the offset after the last record that survives a process crash, because it is in the journal or in its
-    /// segment. Only records below it may be served or reported (R1).
+    /// segment. Only records below it may be served, acknowledged or reported to other replicas (R1).
     pub fn written_offset(&self) -> Offset {
         self.0.writer.written_offset()
     }

@@ -17,7 +17,7 @@ use sakia_protocol::ids::Offset;
 use crate::index::SegmentIndex;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
 use crate::producers::replay::Replay;
-use crate::segment::{FileKind, Position, indexed};
+use crate::segment::{FileKind, Position, indexed, is_in_offset_range};
 use crate::walk::walk;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -162,12 +162,11 @@ impl<'a> Scanner<'a> {
     /// Returns the reason that a batch's offsets or leader epoch are invalid at this point of the log, if they are.
     fn ordering_violation(&self, batch: &BatchHeader, base: Offset) -> Option<&'static str> {
         let latest = self.epochs.latest().map(|latest| latest.epoch);
-        let spread = batch.last_offset().since(base).map(|delta| delta.get());
         if batch.base_offset < base || self.end.is_some_and(|end| batch.base_offset < end) {
             Some("offset decreases")
         } else if batch.leader_epoch.is_none() || batch.leader_epoch < latest {
             Some("leader epoch decreases")
-        } else if spread.is_none_or(|spread| spread > i64::from(i32::MAX)) {
+        } else if !is_in_offset_range(base, batch.last_offset()) {
             Some("offset is too far from the segment's base offset")
         } else {
             None

@@ -18,6 +18,11 @@ use crate::index::{IndexConfig, IndexedBatch, MaxTimestamp, SegmentIndex};
 use crate::retention::{SegmentSummary, largest_timestamp_ms};
 use crate::txn_index::{TxnIndex, UNBOUNDED};
 
+/// Returns whether a segment with this base offset can contain `offset`. Indexes store the difference in 31 bits.
+pub(crate) fn is_in_offset_range(base: Offset, offset: Offset) -> bool {
+    offset.since(base).is_some_and(|delta| delta.get() <= i64::from(i32::MAX))
+}
+
 /// A byte position in a segment. It is below 2^31, so that it fits in an index entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Position(u32);
@@ -190,12 +195,12 @@ impl<F> Segment<F> {
         }
         let len = u32::try_from(batch.len).expect("a batch is below 2 GiB");
         let too_long = self.end.get().checked_add(len).is_none_or(|end| end > config.bytes.min(Position::MAX.get()));
-        let spread = batch.last_offset().since(self.base).map_or(i64::MAX, |delta| delta.get());
+        let too_wide = !is_in_offset_range(self.base, batch.last_offset());
         let waited_ms = match self.first_timestamp_ms {
             Some(first) if batch.max_timestamp_ms >= 0 => batch.max_timestamp_ms.saturating_sub(first),
             _ => now_ms.saturating_sub(self.created_ms),
         };
-        too_long || self.txn_index.is_full() || spread > i64::from(i32::MAX) || waited_ms > millis(config.age)
+        too_long || too_wide || self.txn_index.is_full() || waited_ms > millis(config.age)
     }
 
     /// Returns whether the segment must be rolled because it has batches and one of its indexes is full.

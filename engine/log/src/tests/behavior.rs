@@ -894,7 +894,7 @@ fn backfilled_fillers_are_divided_among_segments() {
         log.reset(LogReset { at: end, start: offset(0), epochs: EpochCache::default(), producers: None })
             .await
             .unwrap();
-        let fillers = sakia_protocol::mirror::Continuation::without_records(offset(0), end).unwrap().take(10);
+        let fillers = sakia_protocol::mirror::Continuation::for_gap(offset(0), end, Vec::new()).unwrap().take(10);
         log.prepend_segment(vec![fillers.clone()]).await.unwrap();
         assert_eq!((log.segments(), log.needs_backfill()), (4, false));
         assert_eq!(read_all(&log).await, fillers);

@@ -105,7 +105,7 @@ fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription
         log_start_offset: log.log_start_offset().get(),
         local_log_start_offset: log.local_log_start_offset().get(),
         high_watermark: partition.high_watermark().get(),
-        log_end_offset: log.written_offset().get(),
+        log_end_offset: log.log_end_offset().get(),
         local_bytes: to_wire(log.bytes()),
         tiered_bytes: if is_leader { partition.remote_log().bytes().map_or(UNKNOWN_BYTES, to_wire) } else { 0 },
         direct_replication_reason: partition

@@ -9,9 +9,10 @@ import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource
 
-from support.cluster import CommandError, EmbeddedBucketCluster
+from support.cluster import CommandError, EmbeddedBucketCluster, ServerCluster
 from support.confluent import first_offset, open_consumer
 from support.console import ConsoleClient
+from support.environment import binary
 from support.java_tools import KafkaTools
 from support.kafka_broker import KafkaBroker, KafkaCluster
 from support.mirror import TIMEOUT, mirror_status, promote, read_records, start_mirror, wait_until_copied
@@ -381,6 +382,53 @@ def test_promotion_waits_for_a_group_that_runs_in_the_target_without_its_offsets
         cluster.cli("mirror", "promote", "remaining", "--yes", "--source", cluster.bootstrap, "-b", source)
     assert promote(cluster, source, "remaining")["groups_ahead_in_target"] == ["trial"]
     assert [committed(cluster.bootstrap, group)[0][0] for group in ("split", "trial")] == [7, 9]
+
+
+@pytest.mark.full
+def test_group_whose_members_in_the_target_prevent_a_rewind_is_reported(sandbox, clusters):
+    source, cluster = clusters
+    cluster.create_topic("busy", 1)
+    create(source, "rewound")
+    produce(source, "rewound", range(10))
+    commit(source, "rewinding", "rewound", 8)
+    start_mirror(sandbox, source, cluster, "rewound")
+    wait_for("the offset", lambda: committed(cluster.bootstrap, "rewinding")[0][0] == 8, 60, Exception)
+    with open_consumer(cluster.bootstrap, "rewinding") as consumer:
+        consumer.subscribe(["busy"])
+        wait_for("the assignment", lambda: consumer.poll(0.1) or consumer.assignment(), 60)
+        commit(source, "rewinding", "rewound", 3)
+        assert promote(cluster, source, "rewound")["groups_ahead_in_target"] == ["rewinding"]
+
+
+@pytest.mark.full
+def test_uncommitted_marker_holds_back_copying_and_promotion(sandbox, clusters):
+    """The leader no longer lists the transaction as open, but the next leader would if the marker were lost."""
+    source, _ = clusters
+    cluster = ServerCluster(sandbox, {"broker.session.timeout.ms": 300_000, "replica.lag.time.max.ms": 300_000})
+    cluster.start_all()
+    create(source, "ending")
+    producer = open_transaction(source, "ending")
+    mirror = start_mirror(sandbox, source, cluster, "ending", "--replication-factor", 2)
+    wait_until_copied(cluster, source, ["ending"])
+    leader = cluster.leader("ending")
+    (follower,) = set(cluster.brokers) - {leader}
+    only_leader = ["--bootstrap-server", cluster.address(leader)]
+
+    def is_ended():
+        with cluster.connect(leader) as client:
+            response = client.call("DescribeProducers", 0, topics=[{"name": "ending", "partitions": [0]}])
+        return response["topics"][0]["partitions"][0]["producers"][0]["transaction_start"] == -1
+
+    with cluster.paused(follower):
+        producer.commit_transaction(60)
+        wait_for("the leader to append the marker", is_ended, 60)
+        mirror.kill()
+        mirror = sandbox.spawn("mirror", [binary("sakia"), "mirror", "run", "ending", "--source", source, *only_leader])
+        wait_for("the mirror to wait", lambda: "the end of the log is not committed" in mirror.log(), TIMEOUT)
+        with pytest.raises(CommandError, match="the end of the log is not committed"):
+            cluster.cli("mirror", "promote", "ending", "--force", "--yes", *only_leader)
+    assert cluster.admin("mirror", "promote", "ending", "--force", "--yes")["abort_markers"] == 0
+    assert read_records(cluster.bootstrap, "ending", "read_committed") == read_records(source, "ending")
 
 
 @pytest.mark.full
