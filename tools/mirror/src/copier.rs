@@ -183,8 +183,11 @@ impl<'a> Copier<'a> {
 
     fn fetch(&self, clusters: &mut Clusters, max_wait_ms: i32) -> CopyResults<PartitionData> {
         let cursors = self.partitions.iter().filter_map(|(partition, copied)| match &copied.state {
-            CopyState::Copying(cursor) => Some((partition.clone(), cursor)),
-            CopyState::Unlocated { .. } => None,
+            // After a long pause, more positions have expired than one round checks.
+            CopyState::Copying(cursor) if cursor.checked_at.elapsed() < 2 * POSITION_LIFETIME => {
+                Some((partition.clone(), cursor))
+            }
+            CopyState::Copying(_) | CopyState::Unlocated { .. } => None,
         });
         let cursors: BTreeMap<_, _> = cursors.collect();
         let is_redirected = &self.is_redirected;

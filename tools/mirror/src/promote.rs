@@ -8,10 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use sakia_client::{
-    Bootstrap, Client, ClientError, ClusterClient, Isolation, PartitionOffsets, TopicPartition, check, partition_name,
+    Bootstrap, BrokerAddress, Client, ClientError, ClusterClient, Isolation, PartitionOffsets, TopicPartition, check,
+    partition_name,
 };
 use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
 use sakia_protocol::list_offsets::LATEST;
+use sakia_protocol::messages::describe_transactions::DescribeTransactionsRequest;
+use sakia_protocol::messages::list_transactions::ListTransactionsRequest;
 use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 use sakia_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 
@@ -153,6 +156,24 @@ impl Promotion {
             }
             partitions.extend(partitions_of([(name, copy)]).into_iter().take(count));
         }
+        // This comes before the comparison, which then sees the markers of every commit that has completed.
+        let mut committing = BTreeSet::new();
+        for broker in &metadata.brokers {
+            match BrokerAddress::of(broker)
+                .and_then(|address| clusters.source.on_broker(&address, committing_partitions))
+            {
+                Ok(found) => committing.extend(found),
+                Err(error) => {
+                    readiness.missing.insert(CopyError::at_source(&error).to_string());
+                }
+            }
+        }
+        for partition in partitions.intersection(&committing) {
+            let name = partition_name(partition);
+            readiness
+                .missing
+                .insert(format!("the source has not written the marker of a committed transaction to {name}"));
+        }
         for (partition, position) in locate(clusters, &partitions) {
             match position {
                 Ok(position) => {
@@ -223,6 +244,11 @@ impl Promotion {
 
     /// Aborts the open transactions, and makes the topics writable. Returns the number of markers that it has written.
     pub fn finish(mut self) -> Result<usize, MirrorError> {
+        // If another promotion has finished meanwhile, the open transactions belong to the topic's new producers.
+        let current = describe_topics(&mut self.client, &self.selection)?;
+        self.topics.retain(|name, topic| {
+            current.get(name).is_some_and(|current| current.id == topic.id && current.state != MirrorState::None)
+        });
         let queries = partitions_of(&self.topics).into_iter().map(|partition| (partition, ())).collect();
         let abort = |client: &mut Client, partition: &TopicPartition, (): &()| abort_transactions(client, partition);
         let aborted =
@@ -244,6 +270,32 @@ fn explain_missing_source(topic: &str, identity: &str, cluster_id: Option<&str>)
         }
         actual => format!("{topic} was copied from the cluster {expected}, but the source is {actual}"),
     }
+}
+
+/// Returns the partitions to which the connected coordinator still has to write a commit marker. A producer is told that
+/// its commit has succeeded before that, so these transactions must not be aborted.
+fn committing_partitions(client: &mut Client) -> Result<Vec<TopicPartition>, ClientError> {
+    const PREPARE_COMMIT: &str = "PrepareCommit";
+    let request = ListTransactionsRequest { state_filters: vec![PREPARE_COMMIT.to_owned()], ..Default::default() };
+    let listed = match client.call(&request) {
+        Err(ClientError::Unsupported { .. }) => return Ok(Vec::new()),
+        response => response?,
+    };
+    check(listed.error_code, "listing transactions", None)?;
+    let transactional_ids: Vec<_> = listed.transaction_states.into_iter().map(|it| it.transactional_id).collect();
+    if transactional_ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut partitions = Vec::new();
+    for transaction in client.call(&DescribeTransactionsRequest { transactional_ids })?.transaction_states {
+        check(transaction.error_code, &format!("transactional ID {}", transaction.transactional_id), None)?;
+        if transaction.transaction_state == PREPARE_COMMIT {
+            for topic in transaction.topics {
+                partitions.extend(topic.partitions.into_iter().map(|index| (topic.topic.clone(), index)));
+            }
+        }
+    }
+    Ok(partitions)
 }
 
 fn abort_transactions(client: &mut Client, partition: &TopicPartition) -> Result<usize, ClientError> {

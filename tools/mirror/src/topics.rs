@@ -152,11 +152,8 @@ pub(crate) fn sync(
         } else if copy.source != identity {
             let message = format!("the source of {name} was deleted and created again");
             sync.topics.insert(name.to_owned(), stopped(copy, CopyError::Diverged(message)));
-        } else {
-            // Records are copied even while configs cannot be read.
-            let configs = original.zip(copies.of(name));
-            let changes =
-                configs.map(|(original, copied)| config_changes(original, copied, options)).unwrap_or_default();
+        } else if let Some((original, copied)) = original.zip(copies.of(name)) {
+            let changes = config_changes(original, copied, options);
             let updated = clusters.target.on_any_broker(|client| update(client, name, source, copy, &changes, shared));
             sync.has_changed |= updated.as_ref().is_ok_and(|has_changed| *has_changed);
             let leaders = source.partitions.iter().map(|partition| (partition.partition_index, partition.leader_id));
@@ -165,6 +162,10 @@ pub(crate) fn sync(
             let ids = TopicIds { source: source.topic_id, target: copy.id };
             let error = updated.err().map(at_target);
             sync.topics.insert(name.to_owned(), MirroredTopic { ids, leaders: leaders.collect(), error });
+        } else {
+            let cluster = if original.is_none() { "source" } else { "target" };
+            let message = format!("failed to read the configs of {name} in the {cluster}, which needs DescribeConfigs");
+            sync.topics.insert(name.to_owned(), stopped(copy, CopyError::Failed(message)));
         }
     }
     Ok(sync)

@@ -94,9 +94,9 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         }
     };
     missing.extend(readiness.missing.iter().cloned());
-    let interrupted = |error: MirrorError| CliError::failed(format!("{error}; run the command again to finish"));
-    missing.extend(promotion.fence().map_err(interrupted)?);
-    let markers = promotion.finish().map_err(interrupted)?;
+    let arrived = promotion.fence().map_err(|error| interrupted(&error, &missing))?;
+    missing.extend(arrived);
+    let markers = promotion.finish().map_err(|error| interrupted(&error, &missing))?;
 
     let value = json!({
         "promoted": topics,
@@ -113,6 +113,12 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         return Err(CliError::failed("the topics were promoted, but the source changed or failed meanwhile"));
     }
     Ok(())
+}
+
+/// Lists what is missing too, because the next attempt cannot compare a partition that has got abort markers.
+fn interrupted(error: &MirrorError, missing: &BTreeSet<String>) -> CliError {
+    let lines = if missing.is_empty() { String::new() } else { format!("\nmissing: {}", abbreviate(missing, "\n  ")) };
+    CliError::failed(format!("{error}; run the command again to finish{lines}"))
 }
 
 /// Returns a line that says why records are still missing.

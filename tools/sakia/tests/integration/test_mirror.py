@@ -1,7 +1,10 @@
 """`sakia mirror` copies topics at the same offsets, from Apache Kafka and from Sakia, and promotes them."""
 
 import itertools
+import os
+import pty
 import signal
+import subprocess
 import threading
 import time
 
@@ -429,6 +432,48 @@ def test_uncommitted_marker_holds_back_copying_and_promotion(sandbox, clusters):
             cluster.cli("mirror", "promote", "ending", "--force", "--yes", *only_leader)
     assert cluster.admin("mirror", "promote", "ending", "--force", "--yes")["abort_markers"] == 0
     assert read_records(cluster.bootstrap, "ending", "read_committed") == read_records(source, "ending")
+
+
+@pytest.mark.full
+def test_promotion_waits_for_the_marker_of_an_acknowledged_commit(sandbox, clusters):
+    _, cluster = clusters
+    source = ServerCluster(sandbox, {"default.replication.factor": 2}).start_all()
+    source.create_topic("committing", 1, {"min.insync.replicas": 2})
+    producer = open_transaction(source.bootstrap, "committing")
+    start_mirror(sandbox, source.bootstrap, cluster, "committing")
+    wait_until_copied(cluster, source.bootstrap, ["committing"])
+    (follower,) = set(source.brokers) - {source.leader("committing")}
+    source.stop_node(follower)
+    producer.commit_transaction(60)
+    with pytest.raises(CommandError, match="marker of a committed transaction to committing-0"):
+        promote(cluster, source.bootstrap, "committing", "--timeout", 1)
+    source.start(follower)
+    assert promote(cluster, source.bootstrap, "committing")["abort_markers"] == 0
+    assert len(read_records(cluster.bootstrap, "committing", "read_committed")) == 1
+
+
+@pytest.mark.full
+def test_late_second_promotion_leaves_new_transactions_alone(sandbox, clusters):
+    source, cluster = clusters
+    create(source, "twice")
+    start_mirror(sandbox, source, cluster, "twice")
+    wait_until_copied(cluster, source, ["twice"])
+    # This is the state that an interrupted promotion leaves.
+    cluster.cli("topic", "alter", "twice", "--set", "mirror.state=promoting")
+    terminal, answers = pty.openpty()
+    command = [binary("sakia"), "mirror", "promote", "twice", "--force", "-b", cluster.bootstrap]
+    with subprocess.Popen(command, stdin=answers, stderr=answers) as late:
+        prompt = b""
+        while b"for good" not in prompt:
+            prompt += os.read(terminal, 1024)
+        promote(cluster, source, "twice")
+        producer = open_transaction(cluster.bootstrap, "twice")
+        os.write(terminal, b"y\n")
+        assert late.wait(TIMEOUT) == 0
+    os.close(terminal)
+    os.close(answers)
+    producer.commit_transaction(60)
+    assert len(read_records(cluster.bootstrap, "twice", "read_committed")) == 1
 
 
 @pytest.mark.full
