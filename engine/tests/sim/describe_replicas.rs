@@ -84,15 +84,14 @@ fn totals_cover_all_shards_whichever_partitions_are_listed() {
 #[test]
 fn log_end_offset_includes_unwritten_batches() {
     let cluster = Cluster::started(1, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
-    let batch = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![0; 100_000])]);
-    let first = batch.clone();
+    let batch = || producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![0; 100_000])]);
     run(&cluster, async move |kafka| {
         kafka.create_topic("stalled", 1, 1, &[]).await;
-        kafka.send("stalled", &first).await;
+        kafka.send("stalled", &batch()).await;
     });
     cluster.brokers[0].machine.disk().slow(5 * SECOND);
     let kafka = KafkaClient::new("writer", &cluster.hosts());
-    let unanswered = async move { kafka.send("stalled", &batch).await };
+    let unanswered = async move { kafka.send("stalled", &batch()).await };
     assert!(cluster.world.block_on(&cluster.client_machine, SECOND, unanswered).is_err());
     let replica = describe(&cluster, 0, select("stalled", None, 1)).remove(0).partitions.remove(0);
     assert_eq!((replica.high_watermark, replica.log_end_offset), (1, 2));
