@@ -459,7 +459,7 @@ def test_late_second_promotion_leaves_new_transactions_alone(sandbox, clusters):
     start_mirror(sandbox, source, cluster, "twice")
     wait_until_copied(cluster, source, ["twice"])
     # This is the state that an interrupted promotion leaves.
-    cluster.cli("topic", "alter", "twice", "--set", "mirror.state=promoting")
+    cluster.admin("topic", "alter", "twice", "--set", "mirror.state=promoting")
     terminal, answers = pty.openpty()
     command = [binary("sakia"), "mirror", "promote", "twice", "--force", "-b", cluster.bootstrap]
     with subprocess.Popen(command, stdin=answers, stderr=answers) as late:
