@@ -15,6 +15,7 @@ use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
 use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::describe_transactions::DescribeTransactionsRequest;
 use sakia_protocol::messages::list_transactions::ListTransactionsRequest;
+use sakia_protocol::messages::metadata::MetadataResponseBroker;
 use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 use sakia_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 
@@ -157,23 +158,7 @@ impl Promotion {
             partitions.extend(partitions_of([(name, copy)]).into_iter().take(count));
         }
         // This comes before the comparison, which then sees the markers of every commit that has completed.
-        let mut committing = BTreeSet::new();
-        for broker in &metadata.brokers {
-            match BrokerAddress::of(broker)
-                .and_then(|address| clusters.source.on_broker(&address, committing_partitions))
-            {
-                Ok(found) => committing.extend(found),
-                Err(error) => {
-                    readiness.missing.insert(CopyError::at_source(&error).to_string());
-                }
-            }
-        }
-        for partition in partitions.intersection(&committing) {
-            let name = partition_name(partition);
-            readiness
-                .missing
-                .insert(format!("the source has not written the marker of a committed transaction to {name}"));
-        }
+        readiness.missing.extend(unfinished_commits(&mut clusters.source, &metadata.brokers, &partitions));
         for (partition, position) in locate(clusters, &partitions) {
             match position {
                 Ok(position) => {
@@ -245,9 +230,9 @@ impl Promotion {
     /// Aborts the open transactions, and makes the topics writable. Returns the number of markers that it has written.
     pub fn finish(mut self) -> Result<usize, MirrorError> {
         // If another promotion has finished meanwhile, the open transactions belong to the topic's new producers.
-        let current = describe_topics(&mut self.client, &self.selection)?;
+        let current = self.client.with_retries(|client| describe_topics(client, &self.selection))?;
         self.topics.retain(|name, topic| {
-            current.get(name).is_some_and(|current| current.id == topic.id && current.state != MirrorState::None)
+            current.get(name).is_none_or(|current| current.id == topic.id && current.state != MirrorState::None)
         });
         let queries = partitions_of(&self.topics).into_iter().map(|partition| (partition, ())).collect();
         let abort = |client: &mut Client, partition: &TopicPartition, (): &()| abort_transactions(client, partition);
@@ -272,8 +257,39 @@ fn explain_missing_source(topic: &str, identity: &str, cluster_id: Option<&str>)
     }
 }
 
-/// Returns the partitions to which the connected coordinator still has to write a commit marker. A producer is told that
-/// its commit has succeeded before that, so these transactions must not be aborted.
+/// Returns a line for each partition that has an open transaction which is, or may be, already committed.
+///
+/// A coordinator acknowledges a commit before it writes the markers, so such a transaction must not be aborted.
+fn unfinished_commits(
+    source: &mut ClusterClient,
+    brokers: &[MetadataResponseBroker],
+    partitions: &BTreeSet<TopicPartition>,
+) -> Vec<String> {
+    let stable = source.list_offsets(partitions, LATEST, Isolation::ReadCommitted).values;
+    let ends = source.list_offsets(stable.keys(), LATEST, Isolation::ReadUncommitted).values;
+    let is_stable = |partition: &TopicPartition| ends.get(partition).is_some_and(|end| stable[partition] == *end);
+    if partitions.iter().all(is_stable) {
+        return Vec::new();
+    }
+    let mut lines = Vec::new();
+    for broker in brokers {
+        match BrokerAddress::of(broker).and_then(|address| source.on_broker(&address, committing_partitions)) {
+            Ok(committing) => {
+                let open =
+                    committing.iter().filter(|partition| partitions.contains(partition) && !is_stable(partition));
+                lines.extend(
+                    open.map(partition_name).map(|name| {
+                        format!("the source has not written the marker of a committed transaction to {name}")
+                    }),
+                );
+            }
+            Err(error) => lines.push(format!("open transactions may be committed: {}", CopyError::at_source(&error))),
+        }
+    }
+    lines
+}
+
+/// Returns the partitions to which the connected coordinator still has to write a commit marker.
 fn committing_partitions(client: &mut Client) -> Result<Vec<TopicPartition>, ClientError> {
     const PREPARE_COMMIT: &str = "PrepareCommit";
     let request = ListTransactionsRequest { state_filters: vec![PREPARE_COMMIT.to_owned()], ..Default::default() };

@@ -165,7 +165,9 @@ pub(crate) fn sync(
         } else {
             let cluster = if original.is_none() { "source" } else { "target" };
             let message = format!("failed to read the configs of {name} in the {cluster}, which needs DescribeConfigs");
-            sync.topics.insert(name.to_owned(), stopped(copy, CopyError::Failed(message)));
+            // With the same IDs, the partitions keep their progress, which remembers a divergence.
+            let ids = TopicIds { source: source.topic_id, target: copy.id };
+            sync.topics.insert(name.to_owned(), MirroredTopic { ids, ..stopped(copy, CopyError::Failed(message)) });
         }
     }
     Ok(sync)
