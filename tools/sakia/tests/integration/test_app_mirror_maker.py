@@ -3,10 +3,10 @@
 import re
 
 import pytest
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
+from confluent_kafka import KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
-from support.confluent import open_consumer, poll_until
+from support.confluent import committed_offset, open_consumer, poll_until
 from support.environment import REPOSITORY
 from support.java_tools import spawn_connect
 from support.kafka_broker import KafkaBroker
@@ -74,8 +74,8 @@ def test_topics_and_group_offsets_are_migrated(sandbox, is_way_back, exactly_onc
 
     def has_group_offsets():
         mirror.assert_running()
-        group = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions("billing")])["billing"].result(30)
-        return [partition.offset for partition in group.topic_partitions] == [RECORDS] * PARTITIONS
+        offsets = [committed_offset(target, "billing", "orders", partition).offset for partition in range(PARTITIONS)]
+        return offsets == [RECORDS] * PARTITIONS
 
     wait_for("the group's offsets to be translated", has_group_offsets, PROGRESS_TIMEOUT, KafkaException)
     total = len(TOPICS) * PARTITIONS * RECORDS

@@ -3,6 +3,7 @@
 import collections
 import itertools
 import random
+import re
 import signal
 import threading
 import time
@@ -139,7 +140,7 @@ def test_application_moves_from_apache_kafka_with_its_state_dir(sandbox):
     with Connection(source) as client:
         for topic in ["lines", *OUTPUT_TOPICS]:
             client.create_topic_and_wait(topic, [[1]] * PARTITIONS)
-    # The changelog is not compacted in Sakia, so that a restoration would have much to read.
+    # The changelog is not compacted in Sakia, so that a restoration without local state would start at offset 0.
     start_mirror(sandbox, source, cluster, "--config", "min.compaction.lag.ms=86400000")
     checker = CountChecker(sandbox, source)
 
@@ -163,5 +164,6 @@ def test_application_moves_from_apache_kafka_with_its_state_dir(sandbox):
     produce_lines()
     checker.wait_for_progress(application)
     assert checker.seen == checker.expected
-    # The local state was still valid, so only the end of the changelog was fetched.
-    assert cluster.topic_metric("bytesout_total", CHANGELOG) * 10 < cluster.topic_metric("bytesin_total", CHANGELOG)
+    # The local state was still valid. The log has the first run's lines too, and the later ones replace them.
+    starts = dict(re.findall(rf"restoring {CHANGELOG}-(\d+) from offset (\d+)", application.log()))
+    assert len(starts) == PARTITIONS and all(int(start) > 100 for start in starts.values()), starts

@@ -9,11 +9,11 @@ import threading
 import time
 
 import pytest
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
+from confluent_kafka import KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource
 
 from support.cluster import CommandError, EmbeddedBucketCluster, ServerCluster
-from support.confluent import first_offset, open_consumer
+from support.confluent import committed_offset, first_offset, open_consumer
 from support.console import ConsoleClient
 from support.environment import binary
 from support.java_tools import KafkaTools
@@ -47,11 +47,12 @@ def commit(bootstrap, group, topic, offset, **fields):
         wait_for("the commit", lambda: consumer.commit(offsets=offsets, asynchronous=False), 60, KafkaException)
 
 
-def committed(bootstrap, group):
-    """Returns the offset, leader epoch and metadata of each partition of a group."""
-    admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
-    result = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)])[group].result(30)
-    return [(entry.offset, entry.leader_epoch, entry.metadata) for entry in result.topic_partitions]
+def wait_for_offset(cluster, group, topic, offset):
+    def find():
+        committed = committed_offset(cluster.bootstrap, group, topic)
+        return committed if committed.offset == offset else None
+
+    return wait_for(f"offset {offset} of group {group}", find, 60, KafkaException)
 
 
 def watermarks(bootstrap, topic, partition=0):
@@ -95,7 +96,8 @@ def test_sakia_takes_over_from_a_lost_sakia(sandbox):
     commit(primary.bootstrap, "billing", "orders", 40, leader_epoch=0, metadata="note")
     mirror = start_mirror(sandbox, primary.bootstrap, standby)
     wait_until_copied(standby, primary.bootstrap, ["orders"])
-    wait_for("the offset", lambda: committed(standby.bootstrap, "billing") == [(40, None, "note")], 30, KafkaException)
+    copied = wait_for_offset(standby, "billing", "orders", 40)
+    assert (copied.leader_epoch, copied.metadata) == (None, "note")
     wait_for("the log start offset", lambda: watermarks(standby.bootstrap, "orders") == (30, 102), 30)
     expected = read_records(primary.bootstrap, "orders")
     assert read_records(standby.bootstrap, "orders") == expected
@@ -266,9 +268,9 @@ def test_new_topics_partitions_configs_and_offset_resets_are_followed(sandbox, c
         create(source, topic, {"segment.ms": 77_000})
     produce(source, "growing", range(10))
     commit(source, "resetting", "growing", 1000)
-    wait_for("an offset within the copy", lambda: committed(cluster.bootstrap, "resetting")[0][0] == 10, 60, Exception)
+    wait_for_offset(cluster, "resetting", "growing", 10)
     commit(source, "resetting", "growing", 3)
-    wait_for("the reset", lambda: committed(cluster.bootstrap, "resetting")[0][0] == 3, 60)
+    wait_for_offset(cluster, "resetting", "growing", 3)
 
     changes = ["--partitions", 3, "--set", "retention.bytes=123456789", "--delete", "segment.ms"]
     cluster.cli("topic", "alter", "growing", *changes, "--bootstrap-server", source)
@@ -384,7 +386,7 @@ def test_promotion_waits_for_a_group_that_runs_in_the_target_without_its_offsets
     with pytest.raises(CommandError, match="the target must be Sakia"):
         cluster.cli("mirror", "promote", "remaining", "--yes", "--source", cluster.bootstrap, "-b", source)
     assert promote(cluster, source, "remaining")["groups_ahead_in_target"] == ["trial"]
-    assert [committed(cluster.bootstrap, group)[0][0] for group in ("split", "trial")] == [7, 9]
+    assert [committed_offset(cluster.bootstrap, group, "remaining").offset for group in ("split", "trial")] == [7, 9]
 
 
 @pytest.mark.full
@@ -395,7 +397,7 @@ def test_group_whose_members_in_the_target_prevent_a_rewind_is_reported(sandbox,
     produce(source, "rewound", range(10))
     commit(source, "rewinding", "rewound", 8)
     start_mirror(sandbox, source, cluster, "rewound")
-    wait_for("the offset", lambda: committed(cluster.bootstrap, "rewinding")[0][0] == 8, 60, Exception)
+    wait_for_offset(cluster, "rewinding", "rewound", 8)
     with open_consumer(cluster.bootstrap, "rewinding") as consumer:
         consumer.subscribe(["busy"])
         wait_for("the assignment", lambda: consumer.poll(0.1) or consumer.assignment(), 60)

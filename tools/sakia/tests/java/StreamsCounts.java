@@ -1,11 +1,13 @@
 import java.time.Duration;
 import java.util.List;
 import java.util.Properties;
+import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.Serdes;
 import org.apache.kafka.streams.KafkaStreams;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.kstream.KGroupedStream;
 import org.apache.kafka.streams.kstream.TimeWindows;
+import org.apache.kafka.streams.processor.StateRestoreListener;
 
 /**
  * A Kafka Streams application that counts the words of the topic "lines", in total and per minute.
@@ -39,6 +41,18 @@ public final class StreamsCounts {
             if (state == KafkaStreams.State.ERROR) {
                 Runtime.getRuntime().halt(1);
             }
+        });
+        streams.setGlobalStateRestoreListener(new StateRestoreListener() {
+            @Override
+            public void onRestoreStart(TopicPartition partition, String store, long start, long end) {
+                System.err.println("restoring " + partition + " from offset " + start);
+            }
+
+            @Override
+            public void onBatchRestored(TopicPartition partition, String store, long end, long count) {}
+
+            @Override
+            public void onRestoreEnd(TopicPartition partition, String store, long count) {}
         });
         Runtime.getRuntime().addShutdownHook(new Thread(() -> streams.close(Duration.ofSeconds(30))));
         streams.start();

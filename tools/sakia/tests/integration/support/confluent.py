@@ -70,6 +70,12 @@ def first_offset(bootstrap, topic):
         return next(poll_until(consumer, lambda: False, 30)).offset()
 
 
+def committed_offset(bootstrap, group, topic, partition=0):
+    """Uses a consumer, because librdkafka's admin client crashes if OffsetFetch fails with NOT_COORDINATOR."""
+    with open_consumer(bootstrap, group, {"log_level": 0}) as consumer:
+        return consumer.committed([TopicPartition(topic, partition)], timeout=30)[0]
+
+
 def create_topic(cluster, topic, partitions=PARTITIONS, config=None):
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
     config = {key: str(value) for key, value in (config or {}).items()}
