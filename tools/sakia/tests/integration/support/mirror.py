@@ -2,7 +2,7 @@
 
 import time
 
-from confluent_kafka import KafkaError, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, KafkaError, TopicPartition
 
 from support.cluster import CommandError
 from support.confluent import open_consumer
@@ -40,7 +40,7 @@ def read_records(bootstrap, topic, isolation="read_uncommitted", config=None):
     records, finished, deadline = {}, set(), time.monotonic() + TIMEOUT
     with open_consumer(bootstrap, "read-records", config) as consumer:
         partitions = consumer.list_topics(topic, timeout=20).topics[topic].partitions
-        consumer.assign([TopicPartition(topic, partition) for partition in partitions])
+        consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in partitions])
         while len(finished) < len(partitions):
             assert time.monotonic() < deadline, f"timed out reading {topic}"
             for m in consumer.consume(10_000, timeout=0.2):
