@@ -462,9 +462,9 @@ def test_late_second_promotion_leaves_new_transactions_alone(sandbox, clusters):
     wait_until_copied(cluster, source, ["twice"])
     # This is the state that an interrupted promotion leaves.
     cluster.admin("topic", "alter", "twice", "--set", "mirror.state=promoting")
-    terminal, answers = pty.openpty()
+    terminal, device = pty.openpty()
     command = [binary("sakia"), "mirror", "promote", "twice", "--force", "-b", cluster.bootstrap]
-    with subprocess.Popen(command, stdin=answers, stderr=answers) as late:
+    with subprocess.Popen(command, stdin=device, stderr=device) as late:
         prompt = b""
         while b"for good" not in prompt:
             prompt += os.read(terminal, 1024)
@@ -473,7 +473,7 @@ def test_late_second_promotion_leaves_new_transactions_alone(sandbox, clusters):
         os.write(terminal, b"y\n")
         assert late.wait(TIMEOUT) == 0
     os.close(terminal)
-    os.close(answers)
+    os.close(device)
     producer.commit_transaction(60)
     assert len(read_records(cluster.bootstrap, "twice", "read_committed")) == 1
 
