@@ -115,7 +115,8 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Lists what is missing too, because the next attempt cannot compare a partition that has got abort markers.
+/// Returns the error for a promotion that has stopped halfway, with the records that are missing. The next attempt may
+/// not report them, because a copy with new abort markers can no longer be compared with its source.
 fn interrupted(error: &MirrorError, missing: &BTreeSet<String>) -> CliError {
     let lines = if missing.is_empty() { String::new() } else { format!("\nmissing: {}", abbreviate(missing, "\n  ")) };
     CliError::failed(format!("{error}; run the command again to finish{lines}"))

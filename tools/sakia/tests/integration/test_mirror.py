@@ -47,12 +47,12 @@ def commit(bootstrap, group, topic, offset, **fields):
         wait_for("the commit", lambda: consumer.commit(offsets=offsets, asynchronous=False), 60, KafkaException)
 
 
-def wait_for_offset(cluster, group, topic, offset):
+def wait_for_offset(cluster, group, topic, offset, timeout=60):
     def find():
         committed = committed_offset(cluster.bootstrap, group, topic)
         return committed if committed.offset == offset else None
 
-    return wait_for(f"offset {offset} of group {group}", find, 60, KafkaException)
+    return wait_for(f"offset {offset} of group {group}", find, timeout, KafkaException)
 
 
 def watermarks(bootstrap, topic, partition=0):
@@ -96,7 +96,7 @@ def test_sakia_takes_over_from_a_lost_sakia(sandbox):
     commit(primary.bootstrap, "billing", "orders", 40, leader_epoch=0, metadata="note")
     mirror = start_mirror(sandbox, primary.bootstrap, standby)
     wait_until_copied(standby, primary.bootstrap, ["orders"])
-    copied = wait_for_offset(standby, "billing", "orders", 40)
+    copied = wait_for_offset(standby, "billing", "orders", 40, timeout=30)
     assert (copied.leader_epoch, copied.metadata) == (None, "note")
     wait_for("the log start offset", lambda: watermarks(standby.bootstrap, "orders") == (30, 102), 30)
     expected = read_records(primary.bootstrap, "orders")
@@ -270,7 +270,7 @@ def test_new_topics_partitions_configs_and_offset_resets_are_followed(sandbox, c
     commit(source, "resetting", "growing", 1000)
     wait_for_offset(cluster, "resetting", "growing", 10)
     commit(source, "resetting", "growing", 3)
-    wait_for_offset(cluster, "resetting", "growing", 3)
+    wait_for("the reset", lambda: committed_offset(cluster.bootstrap, "resetting", "growing").offset == 3, 60)
 
     changes = ["--partitions", 3, "--set", "retention.bytes=123456789", "--delete", "segment.ms"]
     cluster.cli("topic", "alter", "growing", *changes, "--bootstrap-server", source)
