@@ -9,6 +9,7 @@
 //! | [`advice`] | Finds settings that cost throughput, money or durability. |
 //! | [`bill`] | Adds up the costs, and compares them with those of direct replication. |
 //! | [`topology`], [`replicas`], [`lag`] | Summarize brokers, the logs of partitions, and the offsets of groups. |
+//! | [`transactions`] | Says which transactions are open. |
 //! | [`mirror`] | Summarizes the lag and the errors of mirrored topics. |
 //! | [`metrics`] | Merges the metrics of the brokers into rates and quantiles. |
 //! | [`format`](mod@format), [`parse`] | Write and read quantities with units. |
@@ -25,3 +26,4 @@ pub mod mirror;
 pub mod parse;
 pub mod replicas;
 pub mod topology;
+pub mod transactions;

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use sakia_protocol::binary::{binary_enum, binary_struct};
+use sakia_protocol::messages::describe_acls::{AclDescription, DescribeAclsResource};
 
 /// The name of the only cluster resource.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
@@ -52,6 +53,19 @@ impl PartialOrd for AclBinding {
 }
 
 impl AclBinding {
+    /// Converts an entry of a DescribeAcls response. Returns `None` if one of its codes is unknown.
+    pub fn from_description(resource: &DescribeAclsResource, acl: &AclDescription) -> Option<Self> {
+        Some(Self {
+            resource_type: ResourceType::from_code(resource.resource_type)?,
+            resource_name: resource.resource_name.clone(),
+            pattern_type: PatternType::from_code(resource.pattern_type)?,
+            principal: acl.principal.clone(),
+            host: acl.host.clone(),
+            operation: AclOperation::from_code(acl.operation)?,
+            permission: Permission::from_code(acl.permission_type)?,
+        })
+    }
+
     pub fn has_host_range(&self) -> bool {
         self.host.contains('/')
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sakia_metadata::acl::{AclBinding, AclOperation, PatternType, Permission, ResourceType};
+use sakia_metadata::acl::AclBinding;
 use sakia_metadata::scram::ScramMechanism;
 use sakia_protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlteredEntity, QuotaAlteration, QuotaOperation,
@@ -74,19 +74,10 @@ impl Client {
             permission_type: ANY,
         })?;
         check(response.error_code, "listing ACLs", response.error_message.as_deref())?;
-        let bindings = response.resources.iter().flat_map(|resource| {
-            resource.acls.iter().map(move |acl| {
-                Some(AclBinding {
-                    resource_type: ResourceType::from_code(resource.resource_type)?,
-                    resource_name: resource.resource_name.clone(),
-                    pattern_type: PatternType::from_code(resource.pattern_type)?,
-                    principal: acl.principal.clone(),
-                    host: acl.host.clone(),
-                    operation: AclOperation::from_code(acl.operation)?,
-                    permission: Permission::from_code(acl.permission_type)?,
-                })
-            })
-        });
+        let bindings = response
+            .resources
+            .iter()
+            .flat_map(|resource| resource.acls.iter().map(move |acl| AclBinding::from_description(resource, acl)));
         let unknown = || ClientError::InvalidResponse("an ACL has an unknown type or operation".to_owned());
         let mut acls = bindings.collect::<Option<Vec<_>>>().ok_or_else(unknown)?;
         acls.sort_unstable();

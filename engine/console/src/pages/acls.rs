@@ -1,8 +1,8 @@
 //! The ACLs, each with the command that deletes it.
 
-use sakia_metadata::acl::{AclBinding, AclOperation, PatternType, Permission, ResourceType};
+use sakia_metadata::acl::{AclBinding, PatternType, Permission, ResourceType};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::describe_acls::{AclDescription, DescribeAclsRequest, DescribeAclsResource};
+use sakia_protocol::messages::describe_acls::DescribeAclsRequest;
 use serde::Serialize;
 
 use crate::command::{PAGE_SIZE, command};
@@ -49,7 +49,8 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let entries = response.resources.iter().flat_map(|resource| resource.acls.iter().map(move |acl| (resource, acl)));
     let entries =
         entries.filter(|(resource, acl)| list.matches(&resource.resource_name) || list.matches(&acl.principal));
-    let mut acls: Vec<AclBinding> = entries.filter_map(|(resource, acl)| to_binding(resource, acl)).collect();
+    let mut acls: Vec<AclBinding> =
+        entries.filter_map(|(resource, acl)| AclBinding::from_description(resource, acl)).collect();
     acls.sort_by(|a, b| {
         list.order(if list.column() == "principal" { (&a.principal, a).cmp(&(&b.principal, b)) } else { a.cmp(b) })
     });
@@ -65,18 +66,6 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         is_prefixed: acl.pattern_type == PatternType::Prefixed,
     });
     Ok(Page::new("acls.html", "ACLs", View { has_authorizer, rows: rows.collect(), pagination }))
-}
-
-fn to_binding(resource: &DescribeAclsResource, acl: &AclDescription) -> Option<AclBinding> {
-    Some(AclBinding {
-        resource_type: ResourceType::from_code(resource.resource_type)?,
-        resource_name: resource.resource_name.clone(),
-        pattern_type: PatternType::from_code(resource.pattern_type)?,
-        principal: acl.principal.clone(),
-        host: acl.host.clone(),
-        operation: AclOperation::from_code(acl.operation)?,
-        permission: Permission::from_code(acl.permission_type)?,
-    })
 }
 
 /// Returns a command whose filter matches only this ACL, unless `sakia acl` has no option for its type of resource.

@@ -1,5 +1,6 @@
 //! The open transactions, oldest first, each with the command that aborts it.
 
+use sakia_admin::transactions::OPEN_STATES;
 use sakia_config::internal_topics::TRANSACTION_STATE_TOPIC;
 use sakia_io::wall_clock_ms;
 use sakia_protocol::api::error::ErrorCode;
@@ -10,9 +11,6 @@ use serde::Serialize;
 use crate::command::{PAGE_SIZE, with_operand};
 use crate::groups::Coordinators;
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination};
-
-/// The states in which a transaction holds back the last stable offsets of its partitions.
-const OPEN_STATES: [&str; 3] = ["Ongoing", "PrepareCommit", "PrepareAbort"];
 
 /// The number of transactions that a page has one broker describe.
 const TRANSACTIONS_PER_BROKER_MAX: usize = 2_000;

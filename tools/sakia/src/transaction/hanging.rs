@@ -11,13 +11,14 @@ use clap::Args;
 use sakia_admin::format::{self, quantity};
 use sakia_admin::health::affects_health;
 use sakia_admin::parse;
+use sakia_admin::transactions::OPEN_STATES;
 use sakia_client::{ClusterClient, OpenTransaction, TopicPartition, check, partition_name, transactions};
 use sakia_config::MIRROR_STATE;
 use sakia_config::internal_topics::TRANSACTION_STATE_TOPIC;
 use sakia_protocol::api::error::ErrorCode;
 use serde_json::{Value, json};
 
-use super::{OPEN_STATES, age, connect, partitions_of, read_all};
+use super::{age, connect, partitions_of, read_all};
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{print, row, table};
@@ -86,7 +87,7 @@ fn find(cluster: &mut ClusterClient, args: &HangingArgs) -> Result<Transactions,
     }
 
     let coordinators = read_coordinators(cluster)?;
-    let (transactions, errors) = read_all(cluster, OPEN_STATES)?;
+    let (transactions, errors) = read_all(cluster, &OPEN_STATES)?;
     CliError::combine(&errors)?;
     if coordinators.iter().any(|(leader, _)| *leader < 0) || read_coordinators(cluster)? != coordinators {
         return Err(CliError::failed(format!(

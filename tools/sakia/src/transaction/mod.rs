@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{ArgGroup, Args, Subcommand};
 use sakia_admin::format;
+use sakia_admin::transactions::{ONGOING, OPEN_STATES};
 use sakia_client::{ClusterClient, TopicPartition, partition_name, transactions};
 use sakia_protocol::messages::describe_transactions::TransactionState;
 use serde_json::{Value, json};
@@ -19,11 +20,6 @@ use crate::prompt::ConfirmArgs;
 
 /// How long the commands wait for a coordinator, for partition leaders and for the markers of an abort.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-
-const ONGOING: &str = "Ongoing";
-
-/// The states in which a transaction has partitions without a marker.
-const OPEN_STATES: &[&str] = &[ONGOING, "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
 
 #[derive(Subcommand)]
 pub(crate) enum TransactionCommand {
@@ -81,7 +77,7 @@ pub(crate) struct AbortArgs {
 pub(crate) fn run(command: TransactionCommand) -> Result<(), CliError> {
     match command {
         TransactionCommand::List { hanging, connection, .. } if hanging.hanging => hanging::list(&hanging, &connection),
-        TransactionCommand::List { all, connection, .. } => list(if all { &[] } else { OPEN_STATES }, &connection),
+        TransactionCommand::List { all, connection, .. } => list(if all { &[] } else { &OPEN_STATES }, &connection),
         TransactionCommand::Describe { id, connection } => describe(&id, &connection),
         TransactionCommand::Abort(AbortArgs { id, hanging, confirm, connection }) => match id {
             Some(id) => abort(&id, confirm, &connection),
