@@ -1,6 +1,7 @@
 """Random secrets are passed through every input and must not appear in any output (docs/SECURITY.md)."""
 
 import base64
+import functools
 import re
 import socket
 import ssl
@@ -176,6 +177,13 @@ def log_in(cluster, admin):
     return outputs
 
 
+def controller_page(console, link):
+    """Returns a page of the controller, which cannot log in to the brokers, and says so if a page needs them."""
+    response = console.get(link)
+    assert response.status == 200 or "has no credentials for the inter-broker listener" in response.text, link
+    return response.text
+
+
 def describe(cluster, admin):
     """Returns everything that the nodes report about themselves."""
     outputs = {"users": str(cluster.admin("user", "list"))}
@@ -192,7 +200,8 @@ def describe(cluster, admin):
         outputs[f"failed login at {node}"] = console.log_in("first", passwords["wrong"]).text
         assert console.log_in("first", passwords["first"]).status == 303
         passwords[f"session at {node}"] = console.cookie.split("=")[1]
-        outputs |= {f"{link} of {node}": page for link, page in crawl(console.page).items()}
+        load = console.page if node in BROKERS else functools.partial(controller_page, console)
+        outputs |= {f"{link} of {node}": page for link, page in crawl(load).items()}
     return outputs
 
 
