@@ -141,7 +141,8 @@ def verify_store(cluster, *args):
 def test_unusual_client_ids_become_valid_labels(cluster):
     cost_attribution.fetch_with_unusual_client_ids(cluster, 2)
     exposition = cluster.scrape(2)
-    assert client_id_labels(exposition) == set(cost_attribution.UNUSUAL_CLIENT_IDS.values())
+    # The throughput gauges can still name the producers that filled the topics.
+    assert client_id_labels(exposition) - {"rdkafka"} == set(cost_attribution.UNUSUAL_CLIENT_IDS.values())
     assert_passes_promtool(exposition)
 
 
