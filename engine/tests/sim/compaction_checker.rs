@@ -47,12 +47,21 @@ pub fn expire_tombstones(cluster: &Cluster, history: &History, partitions: &[Top
 }
 
 /// Returns the lowest log end offset, if all replicas have the same history up to the start of every active segment.
-/// Records up to there may have been cleaned, because an empty active segment has no file yet.
+///
+/// An empty active segment has no file yet, so the last file of a replica may have been cleaned too. It must not have a
+/// delete horizon on a batch that another replica lacks.
 fn replicated_cleanable_end(cluster: &Cluster, tp: &TopicPartition) -> Option<i64> {
     let logs: Vec<ReplicaLog> = cluster.brokers.iter().filter_map(|node| checks::read_replica_log(node, tp)).collect();
     let last_epoch = |log: &ReplicaLog| scan(&log.bytes).last().map(|batch| batch.header.leader_epoch);
     let end = logs.iter().map(|log| log.end).min()?;
-    logs.iter().all(|log| log.active_segment <= end && last_epoch(log) == last_epoch(&logs[0])).then_some(end)
+    let has_unreplicated_horizon = |log: &ReplicaLog| {
+        scan(&log.bytes)
+            .any(|batch| batch.header.next_offset().get() > end && batch.header.delete_horizon_ms().is_some())
+    };
+    let is_replicated = |log: &ReplicaLog| {
+        log.active_segment <= end && last_epoch(log) == last_epoch(&logs[0]) && !has_unreplicated_horizon(log)
+    };
+    logs.iter().all(is_replicated).then_some(end)
 }
 
 /// Checks a compacted partition. `txn_checker` must have settled which transactions are visible.
