@@ -44,6 +44,7 @@ encoded_flags=$(IFS=$'\x1f' && echo "${rust_flags[*]}")
 CC=$compiler CFLAGS=$c_flags CARGO_ENCODED_RUSTFLAGS=$encoded_flags cargo build --locked --profile dist --package sakia
 
 binary=$target/dist/sakia
+# The pattern also matches versions without a number, such as GLIBC_ABI_DT_RELR. They sort last, and fail the check.
 needed=$(objdump --private-headers "$binary" | grep -oP 'GLIBC_\K\S+' | sort -V | tail -n 1)
 printf '%s\n' "$needed" "$glibc" | sort -VC || fail "$binary needs glibc $needed instead of $glibc"
 if objdump --private-headers "$binary" | grep -E 'RPATH|RUNPATH'; then

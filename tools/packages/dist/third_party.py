@@ -117,7 +117,7 @@ def main(licenses_file, sbom_file):
     text = re.sub(r"\n\s*\n", "\n\n", html.unescape(re.sub(r"<[^>]*>", "", page)))
     users_of_text[text.strip()].append(f"rust-std {rustc['release']} (MIT OR Apache-2.0)")
 
-    introduction = "Sakia contains the following software. The source code of each crate is on https://crates.io.\n"
+    introduction = "Sakia contains the following software. Cargo's public registry has the source of each crate.\n"
     sections = ["\n".join(["=" * 80, *sorted(set(users)), "-" * 80, text, ""]) for text, users in users_of_text.items()]
     Path(licenses_file).write_text("\n".join([introduction, *sorted(sections)]), "utf-8")
     sbom = {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sakia_client::{Client, ClientError, ClusterClient};
 use sakia_config::ConfigSource;
+use sakia_metadata::image::TIERED;
 use sakia_protocol::messages::describe_configs::DescribeConfigsSynonym;
 use sakia_protocol::messages::incremental_alter_configs::AlterableConfig;
 
@@ -13,9 +14,8 @@ use crate::error::CliError;
 use crate::output::printable;
 use crate::prompt::ConfirmArgs;
 
-/// The topic keys that decide which records are kept. Their defaults in a broker have the prefix `log.`.
+/// The topic keys that decide which records are kept. Where a broker has a default, its key has the prefix `log.`.
 const KEYS: [&str; 4] = ["retention.ms", "retention.bytes", "cleanup.policy", TIERED];
-const TIERED: &str = "remote.storage.enable";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 

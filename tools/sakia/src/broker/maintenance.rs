@@ -90,8 +90,9 @@ impl StopImpact {
         others: &BTreeMap<i32, BrokerState>,
         topics: &[MetadataResponseTopic],
         configs: &TopicConfigs,
+        loses_quorum: bool,
     ) -> Self {
-        let mut impact = Self::default();
+        let mut impact = Self { loses_quorum, ..Self::default() };
         let holds_replicas = |state: &&BrokerState| **state != BrokerState::ReadReplica;
         let has_stand_in = others.values().any(|state| holds_replicas(&state));
         for topic in topics {
@@ -131,8 +132,10 @@ impl StopImpact {
     }
 }
 
-/// Returns whether the node is also a controller, and the other voters that are in sync are not a majority. `down`
-/// has the brokers that do not respond, because a voter seems to be in sync for a few seconds after it has stopped.
+/// Returns whether stopping node `id` would leave the controller quorum without a majority of voters that are in sync.
+///
+/// `down` lists the brokers that do not respond. They do not count, although the quorum's leader reports a voter as in
+/// sync for a few seconds after it has stopped.
 fn loses_quorum(id: i32, voters: &[ReplicaState], down: &[i32]) -> bool {
     let running = voter_lags(voters).filter(|(voter, _)| voter.replica_id != id && !down.contains(&voter.replica_id));
     let remaining = running.filter(|(_, lag)| *lag <= VOTER_LAG_MAX).count();
@@ -162,8 +165,7 @@ fn assess(id: i32, mut survey: Survey) -> Result<(StopImpact, Vec<String>), Clie
         let names: Vec<&str> = survey.topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
         let configs = client.configs_of_topics(&names, Some(&[MIN_INSYNC_REPLICAS, WAL_ACK]))?;
         let voters = Quorum::describe(client)?.state.current_voters;
-        let impact = StopImpact::new(id, &others, &survey.topics, &configs);
-        Ok((StopImpact { loses_quorum: loses_quorum(id, &voters, &down), ..impact }, warnings))
+        Ok((StopImpact::new(id, &others, &survey.topics, &configs, loses_quorum(id, &voters, &down)), warnings))
     })
 }
 
@@ -270,7 +272,7 @@ mod tests {
         let topic =
             MetadataResponseTopic { name: Some("t".to_owned()), partitions: vec![partition], ..Default::default() };
         let configs = [("t".to_owned(), [(key.to_owned(), value.to_owned())].into())].into();
-        StopImpact::new(1, &others, &[topic], &configs).objections().join("; ")
+        StopImpact::new(1, &others, &[topic], &configs, false).objections().join("; ")
     }
 
     #[test]

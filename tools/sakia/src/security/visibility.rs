@@ -1,7 +1,8 @@
 //! Checks that no resource is hidden from the user, for commands that draw conclusions from a complete list.
 //!
-//! Brokers silently omit from a list what the user may not describe, but reject a request that names it. Only an ACL
-//! for all names allows a random name, and only an ACL that denies something can make an exception from that.
+//! A broker omits from a list the resources that the user may not describe, but returns an authorization error if a
+//! request names one. The checks therefore request resources by name. Access to a random name shows that an ACL allows
+//! all names. Only a Deny ACL can then hide a resource, so the name in each Deny ACL is requested too.
 
 use std::collections::BTreeSet;
 

@@ -180,7 +180,8 @@ def log_in(cluster, admin):
 def controller_page(console, link):
     """Returns a page of the controller, which cannot log in to the brokers, and says so if a page needs them."""
     response = console.get(link)
-    assert response.status == 200 or "has no credentials for the inter-broker listener" in response.text, link
+    if response.status != 200:
+        assert response.status == 503 and "has no credentials for the inter-broker listener" in response.text, link
     return response.text
 
 
