@@ -132,21 +132,17 @@ impl StopImpact {
     }
 }
 
-/// Returns whether stopping node `id` would leave the controller quorum without a majority of voters that are in sync.
-///
-/// `down` lists the brokers that do not respond. They do not count, although the quorum's leader reports a voter as in
-/// sync for a few seconds after it has stopped.
-fn loses_quorum(id: i32, voters: &[ReplicaState], down: &[i32]) -> bool {
-    let running = voter_lags(voters).filter(|(voter, _)| voter.replica_id != id && !down.contains(&voter.replica_id));
-    let remaining = running.filter(|(_, lag)| *lag <= VOTER_LAG_MAX).count();
+/// Returns whether stopping node `id` would leave the controller quorum without a majority of voters that have been in
+/// sync within `lag_max`.
+fn loses_quorum(id: i32, voters: &[ReplicaState], lag_max: Duration) -> bool {
+    let remaining = voter_lags(voters).filter(|(voter, lag)| voter.replica_id != id && *lag <= lag_max).count();
     voters.iter().any(|voter| voter.replica_id == id) && remaining <= voters.len() / 2
 }
 
 /// Returns the impact of a stop at this moment, and warnings about the other brokers.
-fn assess(id: i32, mut survey: Survey) -> Result<(StopImpact, Vec<String>), ClientError> {
+fn assess(id: i32, mut survey: Survey, voter_lag_max: Duration) -> Result<(StopImpact, Vec<String>), ClientError> {
     let (statuses, mut warnings) = read_statuses(&survey);
     let mut others: BTreeMap<_, _> = statuses.into_iter().map(|(other, status)| (other, status.state)).collect();
-    let down: Vec<i32> = survey.brokers.iter().map(|it| it.broker_id).filter(|it| !others.contains_key(it)).collect();
     let is_read_replica = others.remove(&id) == Some(BrokerState::ReadReplica);
     for broker in &survey.brokers {
         let other = broker.broker_id;
@@ -165,7 +161,8 @@ fn assess(id: i32, mut survey: Survey) -> Result<(StopImpact, Vec<String>), Clie
         let names: Vec<&str> = survey.topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
         let configs = client.configs_of_topics(&names, Some(&[MIN_INSYNC_REPLICAS, WAL_ACK]))?;
         let voters = Quorum::describe(client)?.state.current_voters;
-        Ok((StopImpact::new(id, &others, &survey.topics, &configs, loses_quorum(id, &voters, &down)), warnings))
+        let loses_quorum = loses_quorum(id, &voters, voter_lag_max);
+        Ok((StopImpact::new(id, &others, &survey.topics, &configs, loses_quorum), warnings))
     })
 }
 
@@ -181,16 +178,20 @@ fn enable(id: i32, timeout: Duration, request_timeout: Duration, connection: &Co
             "cannot tell whether broker {id} is safe to stop; connect as a user who may describe all topics"
         )));
     }
+    let started = Instant::now();
     resource.alter(&mut client, parse_changes(&[format!("{MAINTENANCE_MODE}=true")], &[])?, false)?;
 
     let format = connection.output.format();
     let progress = Progress::new(format, "moving leaders", Unit::Items, None);
-    let started = Instant::now();
     let mut total = 0;
     let (impact, warnings) = loop {
-        let (impact, warnings) = assess(id, Survey::start(connection.bootstrap()?, request_timeout)?)?;
+        // A voter may have stopped just before the command, so only a later contact with it counts.
+        let voter_lag_max = VOTER_LAG_MAX.min(started.elapsed());
+        let (impact, warnings) = assess(id, Survey::start(connection.bootstrap()?, request_timeout)?, voter_lag_max)?;
         let remaining = impact.still_leading.len();
-        if remaining == 0 || started.elapsed() >= timeout {
+        let is_waiting_for_leaders = remaining > 0 && started.elapsed() < timeout;
+        let is_waiting_for_voters = impact.loses_quorum && voter_lag_max < VOTER_LAG_MAX;
+        if !is_waiting_for_leaders && !is_waiting_for_voters {
             break (impact, warnings);
         }
         total = remaining.max(total);
@@ -301,9 +302,11 @@ mod tests {
             };
             Vec::from_iter((1..).zip(timestamps).map(voter))
         };
-        assert!(!loses_quorum(1, &voters(&[60_000, 59_900, 60_000]), &[]));
-        assert!(loses_quorum(1, &voters(&[60_000, 1_000, 60_000]), &[]) && loses_quorum(1, &voters(&[60_000]), &[]));
-        assert!(!loses_quorum(2, &voters(&[60_000, 1_000, 60_000]), &[]) && !loses_quorum(7, &voters(&[60_000]), &[]));
-        assert!(loses_quorum(1, &voters(&[60_000, 59_900, 60_000]), &[2]));
+        let loses = |id, timestamps: &[i64]| loses_quorum(id, &voters(timestamps), Duration::from_millis(100));
+        assert!(!loses(1, &[60_000, 59_900, 60_000]));
+        assert!(loses(1, &[60_000, 59_899, 60_000]));
+        assert!(loses(1, &[60_000]));
+        assert!(!loses(2, &[60_000, 1_000, 60_000]));
+        assert!(!loses(7, &[60_000]));
     }
 }

@@ -15,6 +15,7 @@ from support.cluster import CONTROLLER, ServerCluster, run_binary
 from support.environment import binary, child_environment
 from support.protocol import batches
 from support.scale import latency_bound
+from support.security import STANDARD_AUTHORIZER
 from support.three_zones import ThreeZoneCluster
 from support.wait import wait_for
 
@@ -252,3 +253,39 @@ def test_bash_completes_commands_and_options():
     script = f"source <({binary('sakia')} completion bash); COMP_WORDS=(sakia cluster health --w); COMP_CWORD=3; "
     script += '_sakia sakia --w health; echo "${COMPREPLY[@]}"'
     assert subprocess.run(["bash", "-c", script], capture_output=True, text=True).stdout == "--wait\n"
+
+
+class MixedRoleCluster(ThreeZoneCluster):
+    """Node 1 is a broker and a voter. The other voters are only controllers."""
+
+    controllers = (12, 13)
+
+    def node_config(self, node):
+        voters = {1: self.address(11), 12: self.address(12), 13: self.address(13)}
+        config = super().node_config(node)
+        config["controller.quorum.voters"] = ",".join(f"{voter}@{address}" for voter, address in voters.items())
+        if node == 1:
+            config["process.roles"] = "broker,controller"
+            config["listeners"] += f",CONTROLLER://{voters[1]}"
+        return config
+
+
+@pytest.mark.full
+def test_voter_is_not_safe_to_stop_just_after_another_has_died(sandbox):
+    cluster = MixedRoleCluster(sandbox).start_all()
+    wait_until_healthy(cluster)
+    assert "is safe to stop" in sakia(cluster, "broker", "maintenance", "enable", 1).stdout
+    cluster.kill(12 if cluster.controller_metric(13, "activecontrollercount") else 13)
+    assert "quorum would lose its majority" in sakia(cluster, "broker", "maintenance", "enable", 1).stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("pattern", [[], ["--prefixed"]], ids=["literal", "prefixed"])
+def test_acl_of_another_user_hides_a_resource_if_everyone_is_allowed_without_acls(sandbox, pattern):
+    config = {"authorizer.class.name": STANDARD_AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
+    cluster = ServerCluster(sandbox, config).start_all()
+    assert sakia(cluster, "transaction", "abort", "--hanging", "--yes").returncode == 0
+    resources = ["--topic", "pay", "--transactional-id", "pay", *pattern]
+    cluster.admin("acl", "create", "--principal", "bob", "--operation", "write", *resources)
+    for command in (["transaction", "abort", "--hanging", "--yes"], ["broker", "maintenance", "enable", 1]):
+        wait_for("the refusal", lambda command=command: "may describe all" in sakia(cluster, *command).stderr, 10)

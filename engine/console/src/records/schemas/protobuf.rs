@@ -22,10 +22,15 @@ use super::{NAME_BYTES_MAX, SchemaError, Source, serialize_float, to_json};
 /// bytes unless a reference defines them.
 const BUILT_IN_PACKAGES: [&str; 2] = ["google.type.", "confluent.type."];
 
-/// The word `extend`, with what follows it if that is harmless. The parser copies the name of the extended message into
-/// each field of the block, so any other use of the word is made a plain identifier.
-static EXTEND: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(&format!(r"\bextend\b(\s*=|\s+[\w.]{{1,{NAME_BYTES_MAX}}}\s*\{{)?")).expect("the pattern is valid")
+/// The keywords after which the parser can take quadratic memory. A group matches what follows one if that is harmless,
+/// and any other use of the word is made a plain identifier.
+///
+/// The parser copies the name after `extend` into each field of the block, and the options after `extensions` into each
+/// range. It may therefore see only a short name, and either ranges without options or a single range.
+static KEYWORDS: LazyLock<Regex> = LazyLock::new(|| {
+    let extend = format!(r"\bextend\b(\s*=|\s+[\w.]{{1,{NAME_BYTES_MAX}}}\s*\{{)?");
+    let extensions = r"\bextensions\b(\s*[=.]|(?:[\s\d,]|to|max)*;|(?:[\s\d]|to|max)+\[)?";
+    Regex::new(&format!("{extend}|{extensions}")).expect("the pattern is valid")
 });
 
 pub(super) struct ProtobufSchema {
@@ -36,8 +41,9 @@ impl ProtobufSchema {
     pub(super) fn compile(sources: &[Source]) -> Result<Self, SchemaError> {
         let mut pool = DescriptorPool::new();
         for source in sources {
-            let text = EXTEND.replace_all(&source.text, |found: &Captures<'_>| {
-                if found.get(1).is_some() { found[0].to_owned() } else { "extend_".to_owned() }
+            let text = KEYWORDS.replace_all(&source.text, |found: &Captures<'_>| {
+                let is_harmless = found.get(1).or(found.get(2)).is_some();
+                if is_harmless { found[0].to_owned() } else { format!("{}_", &found[0]) }
             });
             add_file(&mut pool, protox_parse::parse(&source.name, &text).map_err(SchemaError::schema)?)?;
         }

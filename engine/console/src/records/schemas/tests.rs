@@ -106,6 +106,15 @@ fn avro_schema_cannot_exhaust_the_stack_or_the_memory() {
     let chain: Vec<String> = (0..51).map(link).collect();
     assert_eq!(decode("AVRO", &chain.iter().map(String::as_str).collect::<Vec<_>>(), b"\0").unwrap(), r#"{"f":[]}"#);
 
+    // A parser that took these types for references to the earlier records would copy them, and double their size.
+    let field = |name: &str, kind: &serde_json::Value| json!({"name": name, "type": kind});
+    for keyword in ["record", "enum", "fixed"] {
+        let named = json!({"type": "record", "name": keyword, "fields": []});
+        let fields = [field("a", &named), field("b", &json!({"type": keyword}))];
+        let record = json!({"type": "record", "name": "R", "fields": fields});
+        assert_fails(avro(&record.to_string(), b""), "the schema cannot be used");
+    }
+
     // The parser would reject these aliases and this default, so it has not seen them.
     let fields = json!([{"name": "f", "type": "int", "default": "text"}]);
     let record = json!({"type": "record", "name": "R", "aliases": ["!"], "fields": fields});
@@ -198,6 +207,15 @@ fn protobuf_schema_cannot_exhaust_the_stack_or_the_memory() {
     }
     for name in [long.clone(), format!("a /* {{ */ .{long}")] {
         assert_fails(protobuf(&format!("message M {{}} extend {name} {{ {fields} }}"), b""), "extend_");
+    }
+    let proto2 =
+        |body: &str| decode("PROTOBUF", &[&format!("package a.extensions; message M {{ {body} }}")], b"\0\x08\x01");
+    for ranges in ["2, 5 to 9, 100 to max", "2 to max [verification = UNVERIFIED]"] {
+        let body = format!("optional int32 extensions = 1; extensions {ranges};");
+        assert_eq!(proto2(&body).unwrap(), r#"{"extensions":1}"#);
+    }
+    for ranges in ["2, 3 to 4", "2 /* ; */, 3 to 4", "2 to 2 // [\n, 3 to 4"] {
+        assert_fails(proto2(&format!("extensions {ranges} [a = 1];")), "the schema cannot be used");
     }
     // With a oneof, the library would clear all of its fields for each field of the data.
     let oneof = protobuf(&format!("message M {{ oneof o {{ {fields} }} }}"), &b"\x08\x01\x10\x02".repeat(50_000));
