@@ -133,9 +133,10 @@ impl StopImpact {
 }
 
 /// Returns whether stopping node `id` would leave the controller quorum without a majority of voters that have been in
-/// sync within `lag_max`.
-fn loses_quorum(id: i32, voters: &[ReplicaState], lag_max: Duration) -> bool {
-    let remaining = voter_lags(voters).filter(|(voter, lag)| voter.replica_id != id && *lag <= lag_max).count();
+/// sync within `lag_max`. `down` lists the brokers that do not respond, which do not count whatever their lag.
+fn loses_quorum(id: i32, voters: &[ReplicaState], down: &[i32], lag_max: Duration) -> bool {
+    let running = voter_lags(voters).filter(|(voter, _)| voter.replica_id != id && !down.contains(&voter.replica_id));
+    let remaining = running.filter(|(_, lag)| *lag <= lag_max).count();
     voters.iter().any(|voter| voter.replica_id == id) && remaining <= voters.len() / 2
 }
 
@@ -143,6 +144,7 @@ fn loses_quorum(id: i32, voters: &[ReplicaState], lag_max: Duration) -> bool {
 fn assess(id: i32, mut survey: Survey, voter_lag_max: Duration) -> Result<(StopImpact, Vec<String>), ClientError> {
     let (statuses, mut warnings) = read_statuses(&survey);
     let mut others: BTreeMap<_, _> = statuses.into_iter().map(|(other, status)| (other, status.state)).collect();
+    let down: Vec<i32> = survey.brokers.iter().map(|it| it.broker_id).filter(|it| !others.contains_key(it)).collect();
     let is_read_replica = others.remove(&id) == Some(BrokerState::ReadReplica);
     for broker in &survey.brokers {
         let other = broker.broker_id;
@@ -161,7 +163,7 @@ fn assess(id: i32, mut survey: Survey, voter_lag_max: Duration) -> Result<(StopI
         let names: Vec<&str> = survey.topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
         let configs = client.configs_of_topics(&names, Some(&[MIN_INSYNC_REPLICAS, WAL_ACK]))?;
         let voters = Quorum::describe(client)?.state.current_voters;
-        let loses_quorum = loses_quorum(id, &voters, voter_lag_max);
+        let loses_quorum = loses_quorum(id, &voters, &down, voter_lag_max);
         Ok((StopImpact::new(id, &others, &survey.topics, &configs, loses_quorum), warnings))
     })
 }
@@ -302,11 +304,12 @@ mod tests {
             };
             Vec::from_iter((1..).zip(timestamps).map(voter))
         };
-        let loses = |id, timestamps: &[i64]| loses_quorum(id, &voters(timestamps), Duration::from_millis(100));
+        let loses = |id, timestamps: &[i64]| loses_quorum(id, &voters(timestamps), &[], Duration::from_millis(100));
         assert!(!loses(1, &[60_000, 59_900, 60_000]));
         assert!(loses(1, &[60_000, 59_899, 60_000]));
         assert!(loses(1, &[60_000]));
         assert!(!loses(2, &[60_000, 1_000, 60_000]));
         assert!(!loses(7, &[60_000]));
+        assert!(loses_quorum(1, &voters(&[60_000; 3]), &[2], VOTER_LAG_MAX));
     }
 }

@@ -29,7 +29,7 @@ const BUILT_IN_PACKAGES: [&str; 2] = ["google.type.", "confluent.type."];
 /// range. It may therefore see only a short name, and either ranges without options or a single range.
 static KEYWORDS: LazyLock<Regex> = LazyLock::new(|| {
     let extend = format!(r"\bextend\b(\s*=|\s+[\w.]{{1,{NAME_BYTES_MAX}}}\s*\{{)?");
-    let extensions = r"\bextensions\b(\s*[=.]|(?:[\s\d,]|to|max)*;|(?:[\s\d]|to|max)+\[)?";
+    let extensions = r"\bextensions\b(\s*[=.]|(?:[\s\da-fA-FxX,]|to|max)*;|(?:[\s\da-fA-FxX]|to|max)+\[)?";
     Regex::new(&format!("{extend}|{extensions}")).expect("the pattern is valid")
 });
 

@@ -210,7 +210,7 @@ fn protobuf_schema_cannot_exhaust_the_stack_or_the_memory() {
     }
     let proto2 =
         |body: &str| decode("PROTOBUF", &[&format!("package a.extensions; message M {{ {body} }}")], b"\0\x08\x01");
-    for ranges in ["2, 5 to 9, 100 to max", "2 to max [verification = UNVERIFIED]"] {
+    for ranges in ["2, 5 to 9, 0x1f to max", "2 to max [verification = UNVERIFIED]"] {
         let body = format!("optional int32 extensions = 1; extensions {ranges};");
         assert_eq!(proto2(&body).unwrap(), r#"{"extensions":1}"#);
     }
