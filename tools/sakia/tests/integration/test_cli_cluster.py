@@ -288,4 +288,4 @@ def test_acl_of_another_user_hides_a_resource_if_everyone_is_allowed_without_acl
     resources = ["--topic", "pay", "--transactional-id", "pay", *pattern]
     cluster.admin("acl", "create", "--principal", "bob", "--operation", "write", *resources)
     for command in (["transaction", "abort", "--hanging", "--yes"], ["broker", "maintenance", "enable", 1]):
-        wait_for("the refusal", lambda command=command: "may describe all" in sakia(cluster, *command).stderr, 10)
+        wait_for("the error", lambda command=command: "may describe all" in sakia(cluster, *command).stderr, 10)
