@@ -97,8 +97,11 @@ pub(super) fn read_varint<E>(mut byte: impl FnMut() -> Result<u8, E>) -> Result<
 }
 
 /// Reads a zigzag varlong of one to ten bytes. Returns `None` if the value exceeds 64 bits.
+///
+/// # Errors
+/// Returns the error of `byte`.
 #[inline]
-pub(super) fn read_varlong<E>(mut byte: impl FnMut() -> Result<u8, E>) -> Result<Option<i64>, E> {
+pub fn read_varlong<E>(mut byte: impl FnMut() -> Result<u8, E>) -> Result<Option<i64>, E> {
     let mut value = 0u64;
     for shift in (0..70).step_by(7) {
         let next = byte()?;

@@ -40,14 +40,14 @@ pub use compression::{
     decompress,
 };
 pub use conversion::Conversion;
-pub use cursor::MalformedRecord;
+pub use cursor::{MalformedRecord, read_varlong};
 pub use error::{BatchError, RECORD_ERRORS_MAX, RecordValidationError};
 pub use header::{
     Attributes, BatchHeader, BatchProducer, CRC_START, HEADER_LEN, HeaderError, LENGTH_END, MAGIC, NO_TIMESTAMP_MS,
     TimestampType,
 };
 pub use placed::{CheckedBatch, PlacedBatch, TimestampSource};
-pub use record::{Header, Headers, HeadersIter, Record};
+pub use record::{Header, Headers, HeadersIter, Record, write_varlong};
 pub use record_parser::INLINE_BATCH_ELEMENTS_MAX;
 pub use records::{BatchRecords, PlacedRecord, RecordsError, RecordsIter, find_record, for_each_record};
 pub use rewrite::{RecordSelection, write_empty_batch};

@@ -2,8 +2,6 @@
 //!
 //! Record headers are an ordered list in which a key may repeat. Producers rely on both properties.
 
-use bytes::BufMut;
-
 use super::cursor::{Cursor, MalformedRecord};
 
 /// A decoded record that borrows its key, value and headers.
@@ -115,12 +113,18 @@ pub(super) fn put_varint(out: &mut Vec<u8>, value: i32) {
 }
 
 pub(super) fn put_varlong(out: &mut Vec<u8>, value: i64) {
+    write_varlong(value, |byte| out.push(byte));
+}
+
+/// Passes the one to ten bytes of a zigzag varlong to `push`.
+#[inline]
+pub fn write_varlong(value: i64, mut push: impl FnMut(u8)) {
     let mut rest = ((value << 1) ^ (value >> 63)).cast_unsigned();
     while rest >= 0x80 {
-        out.put_u8(u8::try_from(rest & 0x7f).expect("seven bits fit in a u8") | 0x80);
+        push(rest.to_le_bytes()[0] | 0x80);
         rest >>= 7;
     }
-    out.put_u8(u8::try_from(rest).expect("seven bits fit in a u8"));
+    push(rest.to_le_bytes()[0]);
 }
 
 pub(super) fn put_varint_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {

@@ -18,6 +18,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use sakia_protocol::batch::{read_varlong, write_varlong};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
 use smallvec::SmallVec;
 
@@ -218,7 +219,7 @@ fn encode(entry: &ProducerEntry) -> EncodedEntry {
     put(&mut out, entry.coordinator_epoch.into());
     put(&mut out, Offset::to_wire(entry.open_transaction));
     put(&mut out, Offset::to_wire(entry.last_marker));
-    out.push(u8::try_from(entry.window.len()).expect("a window has few batches"));
+    put(&mut out, i64::try_from(entry.window.len()).expect("a window has few batches"));
     let mut previous = [0; 4];
     for batch in &entry.window {
         let fields: [i64; 4] =
@@ -240,7 +241,7 @@ fn decode(mut encoded: &[u8]) -> ProducerEntry {
     entry.open_transaction = Offset::from_wire(take(input));
     entry.last_marker = Offset::from_wire(take(input));
     let mut fields = [0_i64; 4];
-    for _ in 0..take_byte(input) {
+    for _ in 0..take(input) {
         for field in &mut fields {
             *field = field.wrapping_add(take(input));
         }
@@ -259,29 +260,12 @@ fn decode(mut encoded: &[u8]) -> ProducerEntry {
 }
 
 fn put(out: &mut EncodedEntry, value: i64) {
-    let mut rest = ((value << 1) ^ (value >> 63)).cast_unsigned();
-    while rest >= 0x80 {
-        out.push(rest.to_le_bytes()[0] | 0x80);
-        rest >>= 7;
-    }
-    out.push(rest.to_le_bytes()[0]);
+    write_varlong(value, |byte| out.push(byte));
 }
 
 fn take(input: &mut &[u8]) -> i64 {
-    let mut zigzag = 0;
-    let mut shift = 0;
-    loop {
-        let byte = take_byte(input);
-        zigzag |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
-        }
-        shift += 7;
-    }
-}
-
-fn take_byte(input: &mut &[u8]) -> u8 {
-    *input.split_off_first().expect("an entry is complete")
+    let value = read_varlong(|| input.split_off_first().copied().ok_or(()));
+    value.ok().flatten().expect("an entry consists of whole varlongs")
 }
 
 fn narrow<T: TryFrom<i64>>(value: i64) -> T {
