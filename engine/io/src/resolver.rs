@@ -7,7 +7,7 @@
 //! - A name has at most one lookup in flight, which all callers share.
 //! - A lookup runs to its end and updates the cache, even if no caller waits for it any more. A series of attempts
 //!   with short timeouts therefore succeeds as soon as one lookup has.
-//! - The addresses of a name change only after a successful lookup, or a prompt response that the name does not exist.
+//! - The addresses of a name change only after a successful lookup, or if the name certainly does not exist.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -252,8 +252,6 @@ impl Lookup {
                 entry.sort_addresses();
                 None
             }
-            // The C library also reports this if it has asked another source after the name servers have timed out.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && entry.was_late => Some(io::Error::other(error)),
             Err(error) => {
                 if error.kind() == io::ErrorKind::NotFound {
                     entry.addresses.clear();
@@ -335,9 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn name_is_forgotten_only_after_a_prompt_response_that_it_does_not_exist() {
+    fn name_is_forgotten_only_if_it_does_not_exist() {
         use io::ErrorKind::{NotFound, Other};
-        let cases = [(NotFound, Duration::ZERO, false), (NotFound, SLOW_LOOKUP, true), (Other, Duration::ZERO, true)];
+        let cases = [(NotFound, Duration::ZERO, false), (NotFound, SLOW_LOOKUP, false), (Other, Duration::ZERO, true)];
         for (kind, elapsed, is_kept) in cases {
             let (sender, lookups) = mpsc::channel();
             let resolver = Resolver::new(|| Instant::START, move |lookup| sender.send(lookup).unwrap());

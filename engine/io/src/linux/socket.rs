@@ -72,15 +72,26 @@ impl RawAddress {
     }
 }
 
-/// Calls `getaddrinfo`. The error is `NotFound` if the name does not exist.
+/// Calls `getaddrinfo`. The error is `NotFound` only if it is certain that the name does not exist.
 pub(super) fn look_up(host: &str) -> io::Result<Vec<SocketAddr>> {
     (host, 0).to_socket_addrs().map(Iterator::collect).map_err(|error| {
         // SAFETY: The call returns a static C string.
         let no_such_name = unsafe { CStr::from_ptr(libc::gai_strerror(libc::EAI_NONAME)) }.to_string_lossy();
         // The standard library exposes only the text of the error code.
-        let is_unknown = error.to_string().ends_with(&*no_such_name);
+        let is_unknown = error.to_string().ends_with(&*no_such_name)
+            && std::fs::read_to_string("/etc/nsswitch.conf").is_ok_and(|config| reports_dns_failures(&config));
         io::Error::new(if is_unknown { io::ErrorKind::NotFound } else { io::ErrorKind::Other }, error)
     })
+}
+
+/// Returns whether the C library, with this `nsswitch.conf`, distinguishes failing name servers from an unknown name.
+///
+/// It returns the result of the last source that it has asked. Another source, such as `myhostname` or `resolve`, may
+/// therefore turn a query that was refused or has timed out into "no such name".
+fn reports_dns_failures(nsswitch_conf: &str) -> bool {
+    let mut lines = nsswitch_conf.lines().filter_map(|line| line.split('#').next());
+    let sources = lines.find_map(|line| line.trim_start().strip_prefix("hosts:")).unwrap_or_default();
+    matches!(sources.split_whitespace().collect::<Vec<_>>()[..], ["files", "dns"] | ["dns"])
 }
 
 fn socklen(len: usize) -> libc::socklen_t {
@@ -162,8 +173,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_that_cannot_exist_is_not_found() {
-        assert_eq!(look_up("empty..label").unwrap_err().kind(), io::ErrorKind::NotFound);
+    fn name_that_cannot_exist_is_not_found_unless_the_name_servers_may_have_failed() {
+        let config = std::fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
+        let is_not_found = look_up("empty..label").unwrap_err().kind() == io::ErrorKind::NotFound;
+        assert_eq!(is_not_found, reports_dns_failures(&config));
+    }
+
+    #[test]
+    fn other_sources_of_host_names_hide_the_failures_of_name_servers() {
+        let cases = [
+            ("passwd: files systemd\nhosts:\t files dns\n", true),
+            ("# hosts: files dns myhostname\nhosts: dns # myhostname\n", true),
+            ("hosts: files dns myhostname\n", false),
+            ("hosts: files myhostname resolve [!UNAVAIL=return] dns\n", false),
+            ("hosts: dns files\n", false),
+            ("", false),
+        ];
+        for (config, expected) in cases {
+            assert_eq!(reports_dns_failures(config), expected, "{config}");
+        }
     }
 
     #[test]
