@@ -74,8 +74,9 @@ pub const STORE_IN_FLIGHT_MAX: usize = 64;
 /// The default timeout of one request, including its body. After a timeout, the outcome of the request is unknown.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The time for the TCP and TLS handshakes with a store. It does not include the DNS lookup.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest that a request waits for the TCP and TLS handshakes with a store, and how long they then continue
+/// without it. It does not include the DNS lookup.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an idle connection is kept open. Stores close idle connections after about 20 s, and a request that races
 /// with the close fails, so the client closes them first.

@@ -28,7 +28,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// The time limit of one load, which may run a program or contact several services.
-const LOAD_TIMEOUT: Duration = Duration::from_mins(1);
+pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The minimum interval between reloads after rejections, which protects the source from a storm of requests.
 const REJECTION_INTERVAL: Duration = Duration::from_secs(30);

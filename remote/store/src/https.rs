@@ -25,13 +25,17 @@ use sakia_io::Resolver;
 use sakia_io::limits::CONNECTION_ATTEMPT_DELAY;
 use sakia_remote::limits::{CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
 use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tower_service::Service;
 use tracing::{info, warn};
 
 /// The time between two reads of the trusted certificates.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The maximum number of connections per client that have outlived their requests. Further ones are closed.
+const SPARE_CONNECTIONS_MAX: usize = 16;
 
 /// The trusted certificates, which all store threads share. They are first read for the first TLS handshake.
 static TRUST: LazyLock<Mutex<Trust>> = LazyLock::new(|| {
@@ -46,7 +50,9 @@ static TRUST: LazyLock<Mutex<Trust>> = LazyLock::new(|| {
 pub(crate) type HttpsClient<B> = Client<TimeoutConnector, B>;
 
 /// Returns a client for `http://` and `https://` URLs, with a connection pool of its own.
-pub(crate) fn client<B: Body<Data: Send> + Send>() -> HttpsClient<B> {
+///
+/// The caller applies `request_timeout`. The client needs it only to decide how long a request waits for a connection.
+pub(crate) fn client<B: Body<Data: Send> + Send>(request_timeout: Duration) -> HttpsClient<B> {
     let provider = sakia_crypto::provider();
     let verifier = SystemVerifier { algorithms: provider.signature_verification_algorithms };
     let mut tls = ClientConfig::builder_with_provider(Arc::new(provider))
@@ -61,40 +67,96 @@ pub(crate) fn client<B: Body<Data: Send> + Send>() -> HttpsClient<B> {
     Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(CONNECTION_IDLE_MAX)
-        .build(TimeoutConnector { tls: Arc::new(tls) })
+        .build(TimeoutConnector::new(tls, request_timeout))
 }
 
-/// Resolves the host, and then applies [`CONNECT_TIMEOUT`] to TCP and the TLS handshake together. A timeout on the
-/// request would not suffice, because the pool continues to connect in the background if the request gets another
-/// connection first.
+type Connection = MaybeHttpsStream<TokioIo<TcpStream>>;
+type ConnectError = Box<dyn std::error::Error + Send + Sync>;
+type Connecting = Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> + Send>>;
+
+/// Opens the connections of a client, and lets slow handshakes finish after their requests have failed.
+///
+/// A request that times out closes its connection. If the handshakes took most of its time, every retry would therefore
+/// fail in the same way. Instead, a request waits for at most half of its timeout, and a later one gets the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct TimeoutConnector {
     tls: Arc<ClientConfig>,
+    /// How long a request waits for the TCP and TLS handshakes. It does not include the DNS lookup.
+    wait: Duration,
+    spares: Arc<Mutex<Vec<SpareConnection>>>,
+    /// A connection holds a permit from the failure of its request until another request takes it.
+    spare_permits: Arc<Semaphore>,
+}
+
+/// A connection that was established too late for the request that opened it.
+#[derive(Debug)]
+struct SpareConnection {
+    /// The scheme, host and port.
+    origin: Uri,
+    connection: Connection,
+    expires_at: Instant,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl TimeoutConnector {
+    fn new(tls: ClientConfig, request_timeout: Duration) -> Self {
+        Self {
+            tls: Arc::new(tls),
+            wait: CONNECT_TIMEOUT.min(request_timeout / 2),
+            spares: Arc::default(),
+            spare_permits: Arc::new(Semaphore::new(SPARE_CONNECTIONS_MAX)),
+        }
+    }
+
+    async fn connect(self, origin: Uri) -> Result<Connection, ConnectError> {
+        if let Some(connection) = self.take_spare(&origin) {
+            return Ok(connection);
+        }
+        let host = origin.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = origin.port_u16().unwrap_or(if origin.scheme_str() == Some("https") { 443 } else { 80 });
+        let resolution = Resolver::system().resolve(host, port, sleep).await;
+        let addresses = resolution.map_err(|error| format!("dns error: {error}"))?.addresses;
+        let sockets = TcpConnector { host: host.to_owned(), addresses };
+        let mut connecting = HttpsConnector::from((sockets, Arc::clone(&self.tls))).call(origin.clone());
+        if let Ok(outcome) = timeout(self.wait, &mut connecting).await {
+            return outcome;
+        }
+        if let Ok(permit) = Arc::clone(&self.spare_permits).try_acquire_owned() {
+            tokio::spawn(self.clone().keep_as_spare(origin, connecting, permit));
+        }
+        Err(format!("connect timeout after {:?}", self.wait).into())
+    }
+
+    async fn keep_as_spare(self, origin: Uri, connecting: Connecting, permit: OwnedSemaphorePermit) {
+        let Ok(Ok(connection)) = timeout(CONNECT_TIMEOUT, connecting).await else { return };
+        let expires_at = Instant::now() + CONNECTION_IDLE_MAX;
+        self.lock_spares().push(SpareConnection { origin, connection, expires_at, _permit: permit });
+        sleep(CONNECTION_IDLE_MAX).await;
+        self.lock_spares().retain(|spare| spare.expires_at > expires_at);
+    }
+
+    fn take_spare(&self, origin: &Uri) -> Option<Connection> {
+        let mut spares = self.lock_spares();
+        let newest = spares.iter().rposition(|spare| spare.origin == *origin)?;
+        Some(spares.remove(newest).connection)
+    }
+
+    fn lock_spares(&self) -> MutexGuard<'_, Vec<SpareConnection>> {
+        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Service<Uri> for TimeoutConnector {
-    type Response = MaybeHttpsStream<TokioIo<TcpStream>>;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
+    type Response = Connection;
+    type Error = ConnectError;
+    type Future = Connecting;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let tls = Arc::clone(&self.tls);
-        Box::pin(async move {
-            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
-            let resolution = Resolver::system().resolve(host, port, sleep).await;
-            let addresses = resolution.map_err(|error| format!("dns error: {error}"))?.addresses;
-            let sockets = TcpConnector { host: host.to_owned(), addresses };
-            let connecting = HttpsConnector::from((sockets, tls)).call(uri);
-            match timeout(CONNECT_TIMEOUT, connecting).await {
-                Ok(outcome) => outcome,
-                Err(_) => Err(format!("connect timeout after {CONNECT_TIMEOUT:?}").into()),
-            }
-        })
+    fn call(&mut self, origin: Uri) -> Connecting {
+        Box::pin(self.clone().connect(origin))
     }
 }
 
@@ -238,5 +300,50 @@ impl ServerCertVerifier for SystemVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[test]
+    fn retry_gets_a_connection_whose_handshake_has_outlasted_its_request() {
+        const WAIT: Duration = Duration::from_millis(100);
+        let test = async {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+            let listener = socket.listen(1).unwrap();
+            let address = listener.local_addr().unwrap();
+            // The kernel drops a SYN while the listener's queue is full, and the client repeats it after a second.
+            let queued = [TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap()];
+            let tls = ClientConfig::builder_with_provider(Arc::new(sakia_crypto::provider()))
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(RootCertStore::empty())
+                .with_no_client_auth();
+            let mut connector = TimeoutConnector::new(tls, 2 * WAIT);
+            let origin: Uri = format!("http://{address}").parse().unwrap();
+            let error = connector.call(origin.clone()).await.unwrap_err();
+            assert_eq!(error.to_string(), "connect timeout after 100ms");
+
+            for _ in &queued {
+                listener.accept().await.unwrap();
+            }
+            let _accepted = listener.accept().await.unwrap();
+            while connector.lock_spares().is_empty() {
+                sleep(WAIT / 10).await;
+            }
+            drop(listener);
+            let other_origin = format!("https://{address}").parse().unwrap();
+            assert!(connector.call(other_origin).await.is_err());
+            assert!(connector.call(origin.clone()).await.is_ok());
+            assert!(connector.call(origin).await.is_err());
+            assert_eq!(connector.spare_permits.available_permits(), SPARE_CONNECTIONS_MAX);
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { timeout(Duration::from_secs(30), test).await.unwrap() });
     }
 }

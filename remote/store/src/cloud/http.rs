@@ -109,7 +109,7 @@ impl Connector {
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(CountingHttpClient {
-            client: https::client(),
+            client: https::client(self.attempt_timeout),
             attempt_timeout: self.attempt_timeout,
             rejections: Arc::clone(&self.rejections),
         }))

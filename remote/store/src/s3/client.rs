@@ -60,7 +60,7 @@ impl S3Client {
         provider: CachingProvider,
         metrics: StoreMetrics,
     ) -> Self {
-        let http = https::client();
+        let http = https::client(config.attempt_timeout);
         let mut builder = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
             .region(Region::new(config.url.region.clone()))

@@ -16,7 +16,7 @@ use sakia_remote::url::S3Url;
 
 use super::http;
 use crate::classify::error_chain;
-use crate::credentials::{CredentialCache, CredentialSource, Rejections, SourceError};
+use crate::credentials::{CredentialCache, CredentialSource, LOAD_TIMEOUT, Rejections, SourceError};
 use crate::https;
 
 /// Supplies the SDK with cached credentials. Clones share the cache.
@@ -28,7 +28,8 @@ pub(super) struct CachingProvider {
 
 impl CachingProvider {
     pub(super) fn new(url: &S3Url) -> Self {
-        let chain = DefaultChain { region: Region::new(url.region.clone()), http: http::sdk_client(https::client()) };
+        let http = http::sdk_client(https::client(LOAD_TIMEOUT));
+        let chain = DefaultChain { region: Region::new(url.region.clone()), http };
         let rejections = Arc::<Rejections>::default();
         Self { cache: Arc::new(CredentialCache::new(&url.bucket, chain, Arc::clone(&rejections))), rejections }
     }
