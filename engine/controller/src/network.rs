@@ -24,7 +24,7 @@ use crate::peers::PeerMessage;
 use crate::quorum::member::Member;
 use crate::quorum::voters::Voters;
 use crate::raft_types::{Quorum, Vote, node_id};
-use crate::snapshot_transfer::SnapshotChunk;
+use crate::snapshot_transfer::{ChunkOutcome, SnapshotChunk};
 
 /// Creates Raft clients for the other members.
 pub(crate) struct Network(pub(crate) Rc<Voters>);
@@ -35,11 +35,19 @@ pub(crate) struct RaftClient {
     member: Member,
     /// The message type for `append_entries` calls, which separates heartbeats from replication.
     append_message: PeerMessage,
+    /// The position that the member has last requested. Raft retries a failed transfer with the same client.
+    snapshot_position: usize,
 }
 
 impl Network {
     fn client(&self, target: u64, member: &Member, append_message: PeerMessage) -> RaftClient {
-        RaftClient { voters: self.0.clone(), to: node_id(target), member: member.clone(), append_message }
+        RaftClient {
+            voters: self.0.clone(),
+            to: node_id(target),
+            member: member.clone(),
+            append_message,
+            snapshot_position: 0,
+        }
     }
 }
 
@@ -101,18 +109,13 @@ impl RaftNetworkV2<Quorum> for RaftClient {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Quorum>, StreamingError<Quorum>> {
         let sending = async {
-            let mut position = 0;
             loop {
-                let chunk = SnapshotChunk::at(vote, &snapshot.meta, &snapshot.snapshot, position);
-                let installed: Option<SnapshotResponse<Quorum>> =
+                let chunk = SnapshotChunk::at(vote, &snapshot.meta, &snapshot.snapshot, self.snapshot_position);
+                let outcome: ChunkOutcome<SnapshotResponse<Quorum>> =
                     self.call(PeerMessage::InstallSnapshot, &chunk).await?;
-                match (installed, chunk.next()) {
-                    (Some(response), _) => return Ok(response),
-                    (None, Some(next)) => position = next,
-                    (None, None) => {
-                        let reason = "the peer received the last snapshot chunk but did not install the snapshot";
-                        return Err(Unreachable::from_string(reason).into());
-                    }
+                match outcome {
+                    ChunkOutcome::ContinueAt(position) => self.snapshot_position = position,
+                    ChunkOutcome::Complete(response) => return Ok(response),
                 }
             }
         };

@@ -1,8 +1,10 @@
 //! Splits a snapshot into chunks for transfer to another controller, and reassembles them.
 //!
-//! Chunks must arrive in order and belong to the same leader and snapshot. Otherwise the transfer restarts. This module
+//! The receiver responds to each chunk with the position that it needs next, so a transfer resumes after a lost request
+//! or response. It starts again for another leader or snapshot, and after a restart of the receiver. This module
 //! performs no I/O.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::SNAPSHOT_CHUNK_BYTES;
@@ -27,44 +29,46 @@ impl SnapshotChunk {
         let bytes = rest.get(..SNAPSHOT_CHUNK_BYTES).unwrap_or(rest).to_vec();
         Self { vote, meta: meta.clone(), position, len: snapshot.len(), bytes }
     }
-
-    /// Returns the position of the next chunk, or `None` if this is the last one.
-    pub(crate) fn next(&self) -> Option<usize> {
-        let end = self.position + self.bytes.len();
-        (end < self.len).then_some(end)
-    }
 }
 
-/// A partially received snapshot. The metadata limits bound its size.
+/// The response to a chunk. `T` is the whole snapshot within the receiver, and Raft's response to it on the wire.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ChunkOutcome<T> {
+    ContinueAt(usize),
+    Complete(T),
+}
+
+/// The snapshot that is being received. The metadata limits bound its size.
 #[derive(Default)]
 pub(crate) struct SnapshotAssembler {
     source: Option<(Vote, SnapshotMeta)>,
     bytes: Vec<u8>,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ChunkOutcome {
-    Incomplete,
-    Complete(Vec<u8>),
-    /// The chunk does not follow the previous one, so the sender must restart the transfer.
-    OutOfOrder,
+    /// The whole snapshot. It is kept because the response to the last chunk may be lost or late.
+    complete: Option<Bytes>,
 }
 
 impl SnapshotAssembler {
-    pub(crate) fn add(&mut self, chunk: SnapshotChunk) -> ChunkOutcome {
-        let next = chunk.next();
+    pub(crate) fn add(&mut self, chunk: SnapshotChunk) -> ChunkOutcome<Bytes> {
         let source = Some((chunk.vote, chunk.meta));
-        if chunk.position == 0 {
-            *self = Self { source, bytes: chunk.bytes };
-        } else if self.source == source && self.bytes.len() == chunk.position {
+        if self.source != source {
+            // A delayed chunk of an earlier transfer must not discard the current one.
+            if chunk.position > 0 {
+                return ChunkOutcome::ContinueAt(0);
+            }
+            *self = Self { source, ..Self::default() };
+        }
+        if let Some(snapshot) = &self.complete {
+            return ChunkOutcome::Complete(snapshot.clone());
+        }
+        if chunk.position == self.bytes.len() {
             self.bytes.extend_from_slice(&chunk.bytes);
-        } else {
-            return ChunkOutcome::OutOfOrder;
         }
-        match next {
-            Some(_) => ChunkOutcome::Incomplete,
-            None => ChunkOutcome::Complete(std::mem::take(self).bytes),
+        if self.bytes.len() < chunk.len {
+            return ChunkOutcome::ContinueAt(self.bytes.len());
         }
+        let snapshot = Bytes::from(std::mem::take(&mut self.bytes));
+        self.complete = Some(snapshot.clone());
+        ChunkOutcome::Complete(snapshot)
     }
 }
 
@@ -72,30 +76,26 @@ impl SnapshotAssembler {
 mod tests {
     use super::*;
 
-    fn chunks(snapshot: &[u8], vote: Vote) -> Vec<SnapshotChunk> {
-        let mut chunks = vec![SnapshotChunk::at(vote, &SnapshotMeta::default(), snapshot, 0)];
-        while let Some(next) = chunks.last().and_then(SnapshotChunk::next) {
-            chunks.push(SnapshotChunk::at(vote, &SnapshotMeta::default(), snapshot, next));
-        }
-        chunks
-    }
-
     #[test]
-    fn snapshot_is_reassembled_only_from_chunks_in_order() {
-        let snapshot: Vec<u8> = (0..SNAPSHOT_CHUNK_BYTES * 2 + 5).map(|at| u8::try_from(at % 251).unwrap()).collect();
-        let vote = Vote::new(3, 1);
+    fn receiver_requests_the_first_byte_that_it_is_missing() {
+        use ChunkOutcome::{Complete, ContinueAt};
+        const CHUNK: usize = SNAPSHOT_CHUNK_BYTES;
+        let snapshot: Bytes = (0..CHUNK * 2 + 5).map(|at| u8::try_from(at % 251).unwrap()).collect();
         let mut incoming = SnapshotAssembler::default();
-        let outcomes: Vec<ChunkOutcome> =
-            chunks(&snapshot, vote).into_iter().map(|chunk| incoming.add(chunk)).collect();
-        assert_eq!(
-            outcomes,
-            [ChunkOutcome::Incomplete, ChunkOutcome::Incomplete, ChunkOutcome::Complete(snapshot.clone())]
-        );
-        let mut first = chunks(&snapshot, vote);
-        let of_another = chunks(&snapshot, Vote::new(4, 2)).swap_remove(1);
-        assert_eq!(incoming.add(first.swap_remove(0)), ChunkOutcome::Incomplete);
-        assert_eq!(incoming.add(of_another), ChunkOutcome::OutOfOrder);
-        assert_eq!(incoming.add(chunks(&snapshot, vote).swap_remove(2)), ChunkOutcome::OutOfOrder);
-        assert_eq!(incoming.add(chunks(&[], vote).swap_remove(0)), ChunkOutcome::Complete(Vec::new()));
+        let mut add = |term, position| {
+            incoming.add(SnapshotChunk::at(Vote::new(term, 1), &SnapshotMeta::default(), &snapshot, position))
+        };
+        assert_eq!(add(3, CHUNK), ContinueAt(0), "the receiver has restarted");
+        assert_eq!(add(3, 0), ContinueAt(CHUNK));
+        assert_eq!(add(3, CHUNK), ContinueAt(2 * CHUNK));
+        assert_eq!(add(4, 0), ContinueAt(CHUNK), "a new leader starts again");
+        assert_eq!(add(4, 2 * CHUNK), ContinueAt(CHUNK), "a gap");
+        assert_eq!(add(4, CHUNK), ContinueAt(2 * CHUNK));
+        assert_eq!(add(3, 2 * CHUNK), ContinueAt(0), "a chunk of the earlier leader");
+        for position in [0, CHUNK] {
+            assert_eq!(add(4, position), ContinueAt(2 * CHUNK), "a duplicate");
+        }
+        assert_eq!(add(4, 2 * CHUNK), Complete(snapshot.clone()));
+        assert_eq!(add(4, 2 * CHUNK), Complete(snapshot.clone()), "the last response was lost");
     }
 }

@@ -80,8 +80,6 @@ pub(crate) enum PeerRejection {
 pub(crate) enum HandlerError {
     #[error("the controller has stopped")]
     Stopped,
-    #[error("received a snapshot chunk out of order")]
-    SnapshotChunkOutOfOrder,
 }
 
 /// An error in a response. The wire format carries only the message text.

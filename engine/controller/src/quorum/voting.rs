@@ -96,6 +96,10 @@ impl Controller {
     ) -> Result<AppendEntriesResponse<Quorum>, HandlerError> {
         let known = self.0.startup_commit_index.get();
         self.0.startup_commit_index.set(known.or(request.leader_commit.map(|commit| commit.index)));
+        if !request.entries.is_empty() {
+            // A leader sends no entries while it sends a snapshot, so any transfer is over.
+            self.0.incoming.take();
+        }
         let changes_members = request.entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_)));
         let append = self.0.raft.append_entries(request);
         let response = if changes_members { self.without_candidacy(append).await } else { append.await };
@@ -137,17 +141,15 @@ impl Controller {
     async fn receive_snapshot_chunk(
         &self,
         chunk: SnapshotChunk,
-    ) -> Result<Option<SnapshotResponse<Quorum>>, HandlerError> {
+    ) -> Result<ChunkOutcome<SnapshotResponse<Quorum>>, HandlerError> {
         let vote = chunk.vote;
         let meta = chunk.meta.clone();
         let outcome = self.0.incoming.borrow_mut().add(chunk);
         match outcome {
-            ChunkOutcome::Incomplete => Ok(None),
-            ChunkOutcome::OutOfOrder => Err(HandlerError::SnapshotChunkOutOfOrder),
-            ChunkOutcome::Complete(bytes) => {
-                let snapshot = Snapshot { meta, snapshot: Bytes::from(bytes) };
-                let install = self.0.raft.install_full_snapshot(vote, snapshot);
-                self.without_candidacy(install).await.map(Some).map_err(stopped)
+            ChunkOutcome::ContinueAt(position) => Ok(ChunkOutcome::ContinueAt(position)),
+            ChunkOutcome::Complete(snapshot) => {
+                let install = self.0.raft.install_full_snapshot(vote, Snapshot { meta, snapshot });
+                self.without_candidacy(install).await.map(ChunkOutcome::Complete).map_err(stopped)
             }
         }
     }

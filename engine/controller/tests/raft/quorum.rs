@@ -350,6 +350,78 @@ fn lagging_controller_receives_snapshot() {
     quorum.finish();
 }
 
+/// Loses a request and a response in every three snapshot chunks.
+#[derive(Default)]
+struct LossyPeers {
+    chunks: Cell<usize>,
+}
+
+impl Peers for LossyPeers {
+    fn send(&self, to: &Endpoint, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture {
+        let exchange = TestPeers.send(to, message, body, limit);
+        if message != PeerMessage::InstallSnapshot {
+            return exchange;
+        }
+        let number = self.chunks.replace(self.chunks.get() + 1);
+        Box::pin(async move {
+            match number % 3 {
+                0 => drop(exchange),
+                1 => drop(exchange.await),
+                _ => return exchange.await,
+            }
+            Err(PeerError { reason: "lost".to_owned() })
+        })
+    }
+}
+
+#[test]
+fn snapshot_transfer_resumes_after_lost_requests_and_responses() {
+    // The snapshot has four chunks.
+    const TOPICS: u64 = 36;
+    let world = World::new(6);
+    let open = |node| async move {
+        let config = ControllerConfig { entries_per_snapshot: TOPICS, retained_entries: 0, ..config(node) };
+        let controller = Controller::open(config, Rc::new(LossyPeers::default())).await.unwrap();
+        spawn(TaskPriority::Foreground, serve(controller.clone())).detach();
+        controller
+    };
+    let is_filled = Rc::new(Cell::new(false));
+    let machines: Vec<Machine> = (3..6).map(|node| world.machine(&name(node))).collect();
+    for (machine, node) in machines.iter().zip(3..) {
+        let is_filled = is_filled.clone();
+        world.spawn_client(machine, async move {
+            let controller = open(node).await;
+            sleep(10 * SECOND).await;
+            controller.wait_active().await;
+            register(&controller).await.unwrap();
+            for number in 0..TOPICS {
+                let topic = CreateTopic {
+                    topic_id: topic_id(number),
+                    name: format!("topic-{number}"),
+                    configs: (0..4).map(|key| (key.to_string(), "x".repeat(28_000))).collect(),
+                    assignments: vec![vec![BrokerId::new(1)]],
+                };
+                controller.propose(topic).await.unwrap();
+            }
+            is_filled.set(true);
+            std::future::pending::<()>().await;
+        });
+    }
+    world.run_for(5 * SECOND);
+    machines[2].crash(Crash::Kill);
+    world.run_until(30 * SECOND, |_| is_filled.get()).unwrap();
+    world.run_for(5 * SECOND);
+    machines[2].power_on();
+    let catch_up = async move {
+        let controller = open(5).await;
+        while controller.image().topic(&topic_id(TOPICS - 1)).is_none() {
+            sleep(SECOND / 10).await;
+        }
+        assert_eq!(controller.events_after(MetadataIndex::ZERO), None, "the log was sent instead of a snapshot");
+    };
+    world.block_on(&machines[2], 30 * SECOND, catch_up).unwrap();
+}
+
 #[test]
 fn shutdown_transfers_leadership_immediately() {
     let world = World::new(5);
