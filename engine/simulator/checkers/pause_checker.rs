@@ -12,7 +12,7 @@ use tracing::info;
 
 use crate::checkers::coverage::{self, Check};
 use crate::checkers::history::TopicPartition;
-use crate::harness::cluster::ClusterSpec;
+use crate::harness::scenario::Scenario;
 
 pub struct PauseChecker {
     pause_max: Duration,
@@ -24,11 +24,14 @@ pub struct PauseChecker {
 }
 
 impl PauseChecker {
-    pub fn new(spec: &ClusterSpec, started_at: Instant) -> Self {
+    pub fn new(scenario: &Scenario, started_at: Instant) -> Self {
+        let spec = &scenario.spec;
+        let timeouts = Duration::from_secs(if spec.has_default_timeouts { 40 } else { 12 });
         Self {
             // A planned change of leaders takes several requests to the store, and a client's backoff.
             pause_max: Duration::from_secs(1) + 10 * spec.wal_latency.put,
-            recovery_time: Duration::from_secs(if spec.has_default_timeouts { 40 } else { 12 }),
+            // A restarted node knows no addresses. It looks up the controllers, and then the brokers.
+            recovery_time: timeouts + 2 * scenario.lookup_latency(),
             calm_periods: RefCell::new(vec![period_from(started_at)]),
             longest_pause: Cell::default(),
         }

@@ -1,7 +1,8 @@
 //! Checks that the requests to the WAL buckets scale with objects, and not with partitions or shards (R26).
 //!
 //! Between two steps of a scenario, a broker may send only a few requests for each object that it writes or reads for
-//! one purpose. Only successful requests count, so retries during an outage are free.
+//! one purpose. A page of a listing counts as an object, and so does a key that turns out not to exist. Failed requests
+//! do not count, so retries during an outage are free.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,9 +10,9 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use sakia_remote::ObjectKey;
 use sakia_remote::cost::{Purpose, StoreMetrics, Verb};
 use sakia_remote::request::{Listing, Put};
+use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::{ObjectStore, StoreFuture};
 use tracing::info;
 
@@ -26,7 +27,7 @@ const CHECKED_PURPOSES: [Purpose; 4] = [Purpose::Wal, Purpose::Follower, Purpose
 /// The host that has sent a request, and its purpose and verb.
 type RequestKind = (String, Purpose, Verb);
 
-/// The successful requests of all brokers since the last check.
+/// The requests of all brokers since the last check.
 #[derive(Clone, Default)]
 pub struct RequestChecker(Arc<Mutex<BTreeMap<RequestKind, Requests>>>);
 
@@ -87,12 +88,14 @@ impl ObservedStore {
         let checker = self.checker.clone();
         let kind = (self.host.clone(), self.purpose, verb);
         Box::pin(async move {
-            let response = request.await?;
-            let mut all = checker.0.lock().expect("lock is not poisoned");
-            let requests = all.entry(kind).or_default();
-            requests.count += 1;
-            requests.objects.insert(key);
-            Ok(response)
+            let response = request.await;
+            if matches!(response, Ok(_) | Err(StoreError::NotFound)) {
+                let mut all = checker.0.lock().expect("lock is not poisoned");
+                let requests = all.entry(kind).or_default();
+                requests.count += 1;
+                requests.objects.insert(key);
+            }
+            response
         })
     }
 }
@@ -111,7 +114,8 @@ impl ObjectStore for ObservedStore {
     }
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
-        self.inner.list(prefix, after)
+        let page = after.cloned().unwrap_or_else(|| ObjectKey::new(prefix));
+        self.count(Verb::List, page, self.inner.list(prefix, after))
     }
 
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {

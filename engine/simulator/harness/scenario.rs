@@ -205,13 +205,12 @@ pub enum Step {
 
 impl Step {
     /// Returns whether a partition may stop acknowledging writes for a while because of this step. An operator's
-    /// changes of configs and assignments are no reason.
+    /// changes of configs and assignments are no reason, and neither is the name service.
     fn can_pause_writes(&self) -> bool {
         match self {
             Self::Inject(fault) | Self::Heal(fault) => fault.can_pause_writes(),
             Self::StartBroker(_)
             | Self::ChangeVolume(..)
-            | Self::SetNameService(_)
             | Self::ChangeQuorum(_)
             | Self::InjectLasting(..)
             | Self::EndLeader(..) => true,
@@ -335,7 +334,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     let started_at = run.cluster.world.now();
     // Greedy clients take the memory that the requests of the producers need.
     if scenario.checks_progress && !scenario.has_greedy_clients {
-        run.history.pause_checker.replace(Some(PauseChecker::new(&scenario.spec, started_at)));
+        run.history.pause_checker.replace(Some(PauseChecker::new(scenario, started_at)));
     }
     for (at, step) in &scenario.steps {
         run.wait_until(started_at + *at);
@@ -742,7 +741,7 @@ impl Simulation {
             Step::Heal(fault) => self.active_faults.retain(|active| active != fault),
             Step::StartBroker(number) => self.active_faults.retain(|active| *active != Fault::Kill(*number)),
             Step::ChangeVolume(_, change) => self.is_volume_missing = matches!(change, VolumeChange::Forget),
-            Step::SetNameService(_) | Step::InjectLasting(..) => self.has_lasting_fault = true,
+            Step::InjectLasting(..) => self.has_lasting_fault = true,
             _ => {}
         }
         let is_disrupted = self.active_faults.iter().any(Fault::can_pause_writes)
