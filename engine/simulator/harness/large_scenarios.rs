@@ -120,7 +120,8 @@ impl Scenario {
         scenario.fleets = vec![
             idempotent_fleet(&topics, random.within(20..60), 4, 20 * SECOND..60 * SECOND),
             at_most_once_fleet(&topics, 2, 2 * SECOND..6 * SECOND, random),
-            Fleet { value_bytes: 1000..3000, ..idempotent_fleet(&aging, 3, 3, SECOND..3 * SECOND) },
+            // Batches of more than 4 KiB bypass the small journal, and so depend on the write lock of their log.
+            Fleet { value_bytes: 1000..6000, ..idempotent_fleet(&aging, 3, 3, 2 * SECOND..5 * SECOND) },
         ];
         scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
         scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);

@@ -6,7 +6,7 @@
 //! mutation disables that too (see `switch.rs`).
 //!
 //! For a mutation of replication, odd seeds run a scenario that targets the mutated code, and even seeds run a random
-//! scenario.
+//! scenario. `SAKIA_SIM_SEED` makes a test try only that seed, with logging enabled.
 //!
 //! This file is not part of the normal build. `mutations.patch` adds it to the simulator tests, and
 //! `cargo xtask mutations` runs it.
@@ -16,11 +16,13 @@ use std::collections::BTreeMap;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, Once};
 
-use sakia_io::sim::Random;
+use sakia_io::sim::{Random, env_u64};
 use sakia_protocol::mutation::Mutation;
 
+use crate::faults::name_resolution::{FIRST_SERVER_DOWN, slow_name_service};
 use crate::faults::zone_loss::zone_loss_under_load;
-use crate::harness::scenario::{self, Scenario};
+use crate::harness::large_scenarios::Focus;
+use crate::harness::scenario::{self, Fault, Scenario, Step};
 use crate::harness::scenario_builder::ScenarioBuilder;
 use crate::tests::coordinators::read_committed;
 use crate::tests::coordinators::txn_scenarios;
@@ -41,6 +43,7 @@ use crate::tests::object_ack::zone_loss;
 use crate::tests::placement::fill;
 use crate::tests::placement::reassignments;
 use crate::tests::replication::read_replicas;
+use crate::tests::seeds::{self, ScenarioKind};
 use crate::tests::wal::direct_reads;
 use crate::tests::wal::relay;
 
@@ -57,7 +60,7 @@ struct MutationTest {
     /// The runs that exercise the mutated code.
     trigger: Trigger,
     /// The mutation must be detected within this many seeds.
-    seeds: u64,
+    seeds: usize,
 }
 
 /// How a mutation is exercised.
@@ -68,6 +71,8 @@ enum Trigger {
     Targeted(fn(&mut Random) -> ScenarioBuilder),
     /// A random scenario with one particular kind of fault or workload for every seed.
     Random(fn(u64)),
+    /// The unchanged random scenarios of `tests/seeds.rs`. Seeds for which the function returns `false` are skipped.
+    Seeds(fn(u64) -> bool),
     /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
@@ -82,8 +87,22 @@ impl MutationTest {
                 builder(&mut Random::seeded(seed)).run(seed);
             }
             Trigger::Random(run) => run(seed),
+            Trigger::Seeds(_) => {
+                seeds::run(seed);
+            }
             Trigger::Test(test) => test(),
         }
+    }
+
+    fn seeds_to_try(&self) -> Vec<u64> {
+        if let Some(seed) = env_u64("SAKIA_SIM_SEED") {
+            return vec![seed];
+        }
+        let is_selected = |seed: &u64| match self.trigger {
+            Trigger::Seeds(is_selected) => is_selected(*seed),
+            _ => true,
+        };
+        (1..).filter(is_selected).take(self.seeds).collect()
     }
 
     /// Runs `seed` with the mutation enabled. Returns the panic message if the run fails.
@@ -104,7 +123,7 @@ impl MutationTest {
     #[expect(clippy::print_stderr, reason = "reports which seed detected the mutation")]
     fn assert_detected(&self) {
         install_panic_hook();
-        let found = (1..=self.seeds).find_map(|seed| Some((seed, self.failure(seed)?)));
+        let found = self.seeds_to_try().into_iter().find_map(|seed| Some((seed, self.failure(seed)?)));
         record_result(self.mutation, found.as_ref().map(|(seed, _)| *seed));
         let Some((seed, reason)) = found else {
             panic!("{:?} was not detected in {} seeds", self.mutation, self.seeds)
@@ -147,9 +166,30 @@ fn with_random_clients(seed: u64) {
 /// Runs the random scenario of `seed` if it has a remount or a missing volume.
 fn with_volume_faults(seed: u64) {
     let drawn = Scenario::generate(&mut Random::seeded(seed).fork()).with_random_volume_faults(seed);
-    if drawn.steps.iter().any(|(_, step)| matches!(step, scenario::Step::ChangeVolume(..))) {
+    if drawn.steps.iter().any(|(_, step)| matches!(step, Step::ChangeVolume(..))) {
         scenario::run_with(seed, &drawn, scenario::Simulation::start_load);
     }
+}
+
+fn has_large_producer_state(seed: u64) -> bool {
+    ScenarioKind::of(seed) == ScenarioKind::Wide(Focus::ProducerState)
+}
+
+fn has_wide_takeover(seed: u64) -> bool {
+    ScenarioKind::of(seed) == ScenarioKind::Wide(Focus::Takeover)
+}
+
+fn has_relays_in_shared_zones(seed: u64) -> bool {
+    ScenarioKind::of(seed) == ScenarioKind::Wide(Focus::Relays)
+}
+
+fn has_old_logs_and_slow_deletions(seed: u64) -> bool {
+    let slows_deletions = |(_, step): &(_, Step)| matches!(step, Step::Inject(Fault::SlowDeletions(..)));
+    ScenarioKind::of(seed) == ScenarioKind::Long && Scenario::generate_long(seed).steps.iter().any(slows_deletions)
+}
+
+fn has_name_server_down(seed: u64) -> bool {
+    ScenarioKind::of(seed) != ScenarioKind::Failover && slow_name_service(seed) == Some(FIRST_SERVER_DOWN)
 }
 
 /// Installs a panic hook that suppresses the output of expected panics.
@@ -484,9 +524,24 @@ mutation_tests! {
         expected_failures ["a batch has overtaken a rejected one"];
 
     detects_batch_on_stale_route:
-        AcceptStaleRoute within 1 seeds of
-            Test(relay::acknowledged_batches_keep_their_order_while_relays_are_turned_off_and_on),
-        expected_failures ["has overtaken one on another route"];
+        AcceptStaleRoute within 8 seeds of Seeds(has_relays_in_shared_zones),
+        expected_failures ["were reordered without a retry"];
+
+    detects_eviction_of_active_producers:
+        EvictActiveProducers within 4 seeds of Seeds(has_large_producer_state),
+        expected_failures ["duplicated or reordered"];
+
+    detects_unlink_under_write_lock:
+        UnlinkUnderWriteLock within 4 seeds of Seeds(has_old_logs_and_slow_deletions),
+        expected_failures ["paused for"];
+
+    detects_lookup_for_each_attempt:
+        LookUpForEachAttempt within 4 seeds of Seeds(has_name_server_down),
+        expected_failures ["no progress within", "paused for"];
+
+    detects_download_of_each_slice:
+        DownloadEachSlice within 4 seeds of Seeds(has_wide_takeover),
+        expected_failures ["too many store requests per object"];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

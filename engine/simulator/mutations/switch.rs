@@ -165,6 +165,14 @@ pub enum Mutation {
     SkipSwapRecovery,
     /// I13: A coordinator that loads a classic group starts no session timers, so it waits for a dead member.
     SkipSessionsAfterLoad,
+    /// I4: A follower with many producers evicts all but the most recent ones.
+    EvictActiveProducers,
+    /// I14: Retention unlinks the files of a segment while it holds the write lock of the log.
+    UnlinkUnderWriteLock,
+    /// I13: Every connection attempt starts its own lookup, and abandons it at its deadline.
+    LookUpForEachAttempt,
+    /// R26: Recovery and backfill send one GET for each partition and object.
+    DownloadEachSlice,
 }
 
 thread_local! {

@@ -50,17 +50,36 @@ pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item
     (1..).zip(cases).filter(move |(number, _)| selected.contains(number)).map(|(_, case)| case)
 }
 
+/// The kind of scenario that a seed selects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ScenarioKind {
+    Failover,
+    Long,
+    Wide(Focus),
+    Small { is_tiered: bool },
+}
+
+impl ScenarioKind {
+    pub fn of(seed: u64) -> Self {
+        match seed % 8 {
+            0 => Self::Failover,
+            4 => Self::Long,
+            7 => Self::Wide(Focus::ALL[(seed / 8).into_usize() % Focus::ALL.len()]),
+            remainder => Self::Small { is_tiered: remainder == 6 },
+        }
+    }
+}
+
 /// Runs the scenario that `seed` selects and returns the hash of its trace.
-fn run(seed: u64) -> u64 {
-    match seed % 8 {
-        0 => failover_matrix::run(seed),
-        4 => scenario::run_with(seed, &Scenario::generate_long(seed), Simulation::start_load),
-        7 => {
-            let focus = Focus::ALL[(seed / 8).into_usize() % Focus::ALL.len()];
+pub fn run(seed: u64) -> u64 {
+    match ScenarioKind::of(seed) {
+        ScenarioKind::Failover => failover_matrix::run(seed),
+        ScenarioKind::Long => scenario::run_with(seed, &Scenario::generate_long(seed), Simulation::start_load),
+        ScenarioKind::Wide(focus) => {
             scenario::run_with(seed, &Scenario::generate_wide(seed, focus), Simulation::start_load)
         }
-        kind => scenario::run(seed, |scenario, random| {
-            let scenario = if kind == 6 { scenario.with_tier(random) } else { scenario };
+        ScenarioKind::Small { is_tiered } => scenario::run(seed, |scenario, random| {
+            let scenario = if is_tiered { scenario.with_tier(random) } else { scenario };
             let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
             let scenario = scenario.with_random_clients(seed);
             let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::Random;
+use sakia_io::sync::notify::Notify;
+use sakia_io::sync::select::either;
 use sakia_io::{Instant, Task, TaskPriority, now, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
@@ -45,7 +47,7 @@ pub enum Delivery {
     /// A producer chooses other partitions in each round, and retries until all of its batches are acknowledged.
     Idempotent,
     /// A producer keeps its partitions and never retries. Like librdkafka, it limits the requests in flight on each
-    /// connection, and does not wait for one broker before it sends to another.
+    /// connection, and sends to a new leader as soon as it learns of it, without waiting for the old one.
     AtMostOnce { in_flight: usize },
 }
 
@@ -170,6 +172,7 @@ impl Producer {
 
     async fn run_at_most_once(self: Rc<Self>, in_flight: usize, mut random: Random) {
         let partitions = self.choose_partitions(&mut random);
+        let leader_changed = Rc::new(Notify::default());
         let metadata_max_age = self.fleet.pause.end * 5;
         let refresh_at = Rc::new(Cell::new(now()));
         let mut refreshing: Option<Task<()>> = None;
@@ -177,8 +180,8 @@ impl Producer {
         while self.should_continue() {
             if now() >= refresh_at.get() && refreshing.as_ref().is_none_or(Task::is_finished) {
                 refresh_at.set(now() + metadata_max_age);
-                let producer = self.clone();
-                refreshing = Some(spawn(TaskPriority::Foreground, async move { producer.refresh().await }));
+                let refresh = self.clone().refresh_leaders(partitions.clone(), leader_changed.clone());
+                refreshing = Some(spawn(TaskPriority::Foreground, refresh));
             }
             requests.retain(|(_, request)| !request.is_finished());
             let mut by_leader: BTreeMap<i32, Vec<(Uuid, Batch)>> = BTreeMap::new();
@@ -200,10 +203,20 @@ impl Producer {
                 let sending = self.clone().send_once(leader, batches, refresh_at.clone());
                 requests.push((leader, spawn(TaskPriority::Foreground, sending)));
             }
-            self.pause(&mut random).await;
+            either(self.pause(&mut random), leader_changed.wait()).await;
         }
         for (_, request) in requests {
             request.await;
+        }
+    }
+
+    /// Refreshes the metadata, and notifies `changed` if it names another leader for one of `partitions`.
+    async fn refresh_leaders(self: Rc<Self>, partitions: BTreeSet<TopicPartition>, changed: Rc<Notify>) {
+        let leaders = || Vec::from_iter(partitions.iter().map(|tp| self.kafka.cached_partition(tp)?.1.leader));
+        let before = leaders();
+        self.refresh().await;
+        if leaders() != before {
+            changed.notify();
         }
     }
 

@@ -219,7 +219,7 @@ fn acknowledged_batches_keep_their_order_while_a_relay_restarts() {
 }
 
 #[test]
-pub fn acknowledged_batches_keep_their_order_while_relays_are_turned_off_and_on() {
+fn acknowledged_batches_keep_their_order_while_relays_are_turned_off_and_on() {
     check_order_during("app,az=az2", [&[2, 1, 2], &[2, 1, 2], &[1]], |cluster| {
         for value in ["false", "true"] {
             run(cluster, "app", async move |kafka| kafka.alter_topic(TOPIC, RELAY, value).await);
