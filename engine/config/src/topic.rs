@@ -125,6 +125,8 @@ pub struct TopicConfig {
     pub mirror_source: String,
     /// The broker's `remote.log.storage.system.enable`.
     pub tiered_storage_available: bool,
+    /// Whether the cluster metadata records that tiered storage was ever disabled for the topic.
+    pub was_tiering_disabled: bool,
 }
 
 impl TopicConfig {
@@ -212,7 +214,7 @@ impl TopicConfig {
     /// Returns whether the topic has, or may still have, segments in tiered storage. The first local segment of a
     /// replica then says nothing about the log start offset, even on a broker without tiered storage.
     pub fn may_have_remote_segments(&self) -> bool {
-        self.remote_storage_enabled || self.remote_delete_on_disable
+        self.remote_storage_enabled || self.was_tiering_disabled
     }
 
     /// Checks that a topic's overrides do not contradict each other.
@@ -407,7 +409,7 @@ mod tests {
         assert!(with(true, &[on, read_only, ("local.retention.bytes", "50")]).is_err());
         let left = with(true, &[("remote.log.delete.on.disable", "true")])
             .expect("the key is valid on a topic that was never tiered");
-        assert!(left.may_have_remote_segments() && !left.remote_storage_enabled);
+        assert!(!left.may_have_remote_segments());
     }
 
     #[test]

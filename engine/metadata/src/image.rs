@@ -19,7 +19,7 @@ use sakia_protocol::ids::{
 use crate::acl::Acls;
 use crate::client_quota::ClientQuotas;
 use crate::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log_dirs};
-use crate::event::Event;
+use crate::event::{ConfigsSet, Event};
 use crate::impairment::{Handicap, Impairments, MAINTENANCE_MODE};
 use crate::read_replica::is_read_replica;
 use crate::restore::RestorePoint;
@@ -191,6 +191,9 @@ pub struct TopicImage {
     pub name: String,
     /// The topic's configuration overrides, without defaults.
     pub configs: Configs,
+    /// Whether tiered storage was ever disabled for the topic. It may then still have remote segments, and local logs
+    /// that start at different offsets, whatever its configuration has been changed to since.
+    pub was_tiering_disabled: bool,
     /// The partitions, in index order.
     pub partitions: Vec<PartitionImage>,
 }
@@ -475,11 +478,14 @@ impl Image {
                 slot.expect("changed partition should exist").clone_from(&event.partition);
             }
             Event::LeaderTransferRequested(_) => {}
+            Event::ConfigsSet(event @ ConfigsSet { resource: ConfigResource::Topic(id), .. }) => {
+                let topic = self.topic_mut(id);
+                let was_tiered = topic.is_tiered();
+                event.apply_to(&mut topic.configs);
+                topic.was_tiering_disabled |= was_tiered && !topic.is_tiered();
+            }
             Event::ConfigsSet(event) => {
-                let entries = match &event.resource {
-                    ConfigResource::Topic(id) => &mut self.topic_mut(id).configs,
-                    other => self.configs.entry(other.clone()).or_default(),
-                };
+                let entries = self.configs.entry(event.resource.clone()).or_default();
                 event.apply_to(entries);
                 if entries.is_empty() {
                     self.configs.remove(&event.resource);
@@ -724,7 +730,7 @@ binary_struct!(Listener { name, host, port, protocol });
 binary_struct!(BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state });
 binary_struct!(IsrMember { broker, broker_epoch });
 binary_struct!(Reassignment { adding, removing, original, added_at });
-binary_struct!(TopicImage { id, name, configs, partitions });
+binary_struct!(TopicImage { id, name, configs, was_tiering_disabled, partitions });
 binary_enum!(WalAck { Replica = 0, Object = 1 });
 binary_struct!(WalEpoch { bucket, broker, stream_epoch, incarnation, first_object, leader_epoch, start, end });
 binary_struct!(PartitionImage {

@@ -308,7 +308,13 @@ impl KafkaClient {
 
     /// Sets one topic config. Retries on transient errors.
     pub async fn alter_topic(&self, topic: &str, name: &str, value: &str) {
-        let config = AlterableConfig { name: name.to_owned(), config_operation: 0, value: Some(value.to_owned()) };
+        self.change_topic_config(topic, name, Some(value)).await;
+    }
+
+    /// Like [`Self::alter_topic`], but `None` deletes the config.
+    pub async fn change_topic_config(&self, topic: &str, name: &str, value: Option<&str>) {
+        let config_operation = i8::from(value.is_none());
+        let config = AlterableConfig { name: name.to_owned(), config_operation, value: value.map(str::to_owned) };
         let resource =
             AlterConfigsResource { resource_type: 2, resource_name: topic.to_owned(), configs: vec![config] };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };

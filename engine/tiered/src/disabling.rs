@@ -4,10 +4,10 @@
 //! applies local retention in its own time. The partition keeps every record that any replica has on its disk, so the
 //! others download those records before the leader's `expiration` deletes the remote segments.
 //!
-//! Invariant: the result does not depend on who computes it, or when. Local retention has stopped, and no replica
-//! downloads below the lowest local log start offset, so that offset stays the same.
+//! Invariant: the result does not depend on who computes it, or when. Local retention has stopped, no replica downloads
+//! below the lowest local log start offset, and a reassignment copies a complete log, so that offset stays the same.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -39,25 +39,36 @@ const DEBUGGING_REPLICA_ID: i32 = -2;
 /// A downloaded segment ends with the part that reaches this size. Writing it takes twice as much memory.
 const SEGMENT_BYTES: usize = 16 << 20;
 
-/// Returns the lowest and the highest local log start offset of the partition's replicas.
+/// Where the local logs of a partition's replicas start.
+pub(crate) struct LocalLogStarts {
+    pub(crate) lowest: Offset,
+    /// `None` while a reassignment is adding a replica that is not in sync yet.
+    pub(crate) highest: Option<Offset>,
+}
+
+/// Asks the partition's replicas for their local log start offsets.
 ///
 /// # Errors
-/// [`TieringError::ReplicaUnavailable`] unless all replicas are in sync and respond. Any other replica may have the
-/// only local copy of a record, or a log that is about to be reset.
+/// [`TieringError::ReplicaUnavailable`] unless all replicas respond and, except for those that are being added, are in
+/// sync. Any other replica may have the only local copy of a record, or a log that is about to be reset.
 pub(crate) async fn local_log_starts(
     service: &TieredStorage,
     state: &TieredPartition,
-) -> Result<RangeInclusive<Offset>, TieringError> {
+) -> Result<LocalLogStarts, TieringError> {
     let current_record = || service.replicas.with_image(|image| image.partition(&state.key()).cloned());
     let record = current_record().ok_or(TieringError::ConcurrentChange)?;
-    if let Some(broker) = record.replicas.iter().find(|broker| !record.in_isr(**broker)) {
-        return Err(TieringError::ReplicaUnavailable(*broker));
+    if let Some(broker) = out_of_sync_replica(&record) {
+        return Err(TieringError::ReplicaUnavailable(broker));
+    }
+    let node_id = service.replicas.config.node_id;
+    if !record.in_isr(node_id) {
+        return Err(TieringError::ReplicaUnavailable(node_id));
     }
     let mut lowest = state.log().local_log_start_offset();
     let mut highest = lowest;
-    for broker in record.replicas.iter().filter(|broker| **broker != service.replicas.config.node_id) {
-        let query = async |timestamp| list_offset(service, state, &record, *broker, timestamp).await;
-        let unavailable = TieringError::ReplicaUnavailable(*broker);
+    for broker in record.isr.iter().map(|member| member.broker).filter(|broker| *broker != node_id) {
+        let query = async |timestamp| list_offset(service, state, &record, broker, timestamp).await;
+        let unavailable = TieringError::ReplicaUnavailable(broker);
         // A replica that still reports a tiered offset has not seen the change, and may delete further segments.
         if !state.partition.is_tiered() && query(LATEST_TIERED).await != Some(-1) {
             return Err(unavailable);
@@ -69,7 +80,22 @@ pub(crate) async fn local_log_starts(
     if current_record().is_none_or(|current| current.partition_epoch != record.partition_epoch) {
         return Err(TieringError::ConcurrentChange);
     }
-    Ok(lowest..=highest)
+    Ok(LocalLogStarts { lowest, highest: (record.isr.len() == record.replicas.len()).then_some(highest) })
+}
+
+/// Returns a replica that is neither in sync nor being added.
+fn out_of_sync_replica(record: &PartitionImage) -> Option<BrokerId> {
+    record.replicas.iter().copied().find(|broker| !record.in_isr(*broker) && !record.is_adding(*broker))
+}
+
+/// Returns whether this replica must not copy a leader whose local log is incomplete, because it may replace the only
+/// replica that has the earlier records. It does not wait for a download that another replica prevents.
+pub(crate) fn must_wait_for_complete_leader(service: &TieredStorage, state: &TieredPartition) -> bool {
+    let is_disabled = state.partition.uses_tiered_storage() && !state.partition.is_tiered();
+    let may_replace = |record: &PartitionImage| {
+        record.is_adding(service.replicas.config.node_id) && out_of_sync_replica(record).is_none()
+    };
+    is_disabled && service.replicas.with_image(|image| image.partition(&state.key()).is_some_and(may_replace))
 }
 
 /// Sends ListOffsets to one replica. Returns `None` if that fails.
@@ -124,7 +150,7 @@ pub(crate) fn maybe_spawn_download(service: &Rc<TieredStorage>, state: &Rc<Tiere
 async fn download(service: &TieredStorage, state: &TieredPartition) -> Result<(), TieringError> {
     let log = state.log();
     let generation = state.generation();
-    let lowest = *local_log_starts(service, state).await?.start();
+    let lowest = local_log_starts(service, state).await?.lowest;
     loop {
         let _permit = service.download_permit.acquire_one().await;
         let missing = lowest.max(log.log_start_offset())..log.first_segment_base_offset();

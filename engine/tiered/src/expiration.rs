@@ -86,7 +86,7 @@ pub(crate) async fn release_remote_log(task: &LeaderTask) -> Result<(), TieringE
     if state.partition.is_tiered() != was_tiered {
         return Err(TieringError::ConcurrentChange);
     }
-    let start = (*local_starts.start()).min(state.partition.high_watermark());
+    let start = local_starts.lowest.min(state.partition.high_watermark());
     if start > log.log_start_offset() {
         let topic = state.topic();
         let partition = state.key().partition;
@@ -94,7 +94,7 @@ pub(crate) async fn release_remote_log(task: &LeaderTask) -> Result<(), TieringE
         state.partition.replica().advance_log_start(start);
     }
     persist_log_start(state).await?;
-    if was_tiered || *local_starts.end() > log.log_start_offset() {
+    if was_tiered || local_starts.highest.is_none_or(|highest| highest > log.log_start_offset()) {
         return Ok(());
     }
     // If tiering is enabled again, everything below the last remaining segment counts as copied, so that goes first.

@@ -125,7 +125,13 @@ pub(crate) mod tests {
     }
 
     pub fn topic(partitions: Vec<PartitionImage>) -> TopicImage {
-        TopicImage { id: TopicId::ZERO, name: "orders".to_owned(), configs: Default::default(), partitions }
+        TopicImage {
+            id: TopicId::ZERO,
+            name: "orders".to_owned(),
+            configs: Default::default(),
+            was_tiering_disabled: false,
+            partitions,
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, Com
     }
     if let ConfigResource::Topic(id) = resource {
         let topic = image.topic(id).expect("the topic was found above");
-        let configured = TopicImage { id: *id, name: topic.name.clone(), configs: next, partitions: Vec::new() };
+        let configured = TopicImage { name: topic.name.clone(), configs: next, partitions: Vec::new(), ..**topic };
         update_partitions(image, topic, ElectionConfig::of(image, &configured), &mut events);
     } else {
         let mut configured = image.clone();

@@ -39,6 +39,7 @@ pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>,
         id: command.topic_id,
         name: command.name.clone(),
         configs: command.configs.clone(),
+        was_tiering_disabled: false,
         partitions: new_partitions(image, &command.assignments, first.len(), &command.configs, 0)?,
     });
     Ok(vec![Event::TopicCreated(TopicCreated { topic })])

@@ -77,6 +77,7 @@ fn set_image(context: &ShardContext, offline_replicas: Vec<BrokerId>) {
         id: KEY.topic_id,
         name: "orders".to_owned(),
         configs: BTreeMap::new(),
+        was_tiering_disabled: false,
         partitions: vec![partition],
     };
     let mut image = Image::default();

@@ -145,7 +145,10 @@ impl MetadataCache {
         }
         let config = Rc::new(self.resolve_topic_config(topic));
         // The caller may have the topic from an earlier image.
-        if self.with_image(|image| image.topic(&topic.id).is_some_and(|current| current.configs == topic.configs)) {
+        let is_same = |current: &Arc<TopicImage>| {
+            current.configs == topic.configs && current.was_tiering_disabled == topic.was_tiering_disabled
+        };
+        if self.with_image(|image| image.topic(&topic.id).is_some_and(is_same)) {
             self.topic_configs.borrow_mut().insert(topic.id, config.clone());
         }
         config
@@ -176,6 +179,7 @@ impl MetadataCache {
         };
         // The controller validated every override, so any that is rejected here was written by a newer version.
         let (mut config, rejected) = defaults.with_committed_overrides(&topic.configs);
+        config.was_tiering_disabled = topic.was_tiering_disabled;
         for error in rejected {
             warn!(topic = topic.name, %error, "ignoring a topic config that this broker does not support");
         }

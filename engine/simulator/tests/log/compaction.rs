@@ -61,8 +61,6 @@ impl Table {
                 ("min.cleanable.dirty.ratio", "0"),
                 ("max.compaction.lag.ms", "1000"),
                 ("delete.retention.ms", "100"),
-                // This must not affect a topic that was never tiered, so half of the tests set it.
-                ("remote.log.delete.on.disable", uses_remote_wal),
                 ("remote.wal.storage.enable", uses_remote_wal),
             ];
             kafka.create_topic(TOPIC, 1, 2, &configs).await;

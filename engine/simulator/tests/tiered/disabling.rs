@@ -4,15 +4,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::Crash;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
 use sakia_store::simulated::Availability;
 
 use crate::checkers::checks;
+use crate::faults::reassignment_faults::wait_until_reassigned;
 use crate::harness::client::KafkaClient;
+use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier::Fixture;
 use crate::workloads::consumer::FetchSource;
 
 const SECOND: Duration = Duration::from_secs(1);
+
+const ENABLE: &str = "remote.storage.enable";
+const DELETE_ON_DISABLE: &str = "remote.log.delete.on.disable";
 
 /// A topic with three replicas, of which one was rebuilt and has only the records after the remote segments.
 struct UnevenReplicas {
@@ -62,8 +68,25 @@ impl UnevenReplicas {
     }
 
     fn disable(&self) {
-        self.fixture.alter("remote.log.delete.on.disable", "true");
-        self.fixture.alter("remote.storage.enable", "false");
+        self.fixture.alter(DELETE_ON_DISABLE, "true");
+        self.fixture.alter(ENABLE, "false");
+    }
+
+    fn set_store(&self, availability: Availability) {
+        self.fixture.cluster.tier.change_faults(|faults| faults.availability = availability);
+    }
+
+    fn reassign(&self, brokers: &[usize]) {
+        let Fixture { cluster, tp, .. } = &self.fixture;
+        let kafka = KafkaClient::new("admin", &cluster.hosts());
+        let tp = tp.clone();
+        let replicas = brokers.iter().map(|broker| cluster.brokers[*broker].id).collect();
+        let reassigning = async move { kafka.reassign(&tp, Some(replicas)).await };
+        assert_eq!(cluster.world.block_on(&cluster.client_machine, 10 * SECOND, reassigning).unwrap(), ErrorCode::None);
+    }
+
+    fn wait_until_reassigned(&self) {
+        wait_until_reassigned(&self.fixture.cluster, std::slice::from_ref(&self.fixture.tp));
     }
 
     fn assert_nothing_else_is_deleted(mut self) {
@@ -109,26 +132,88 @@ fn remote_segments_are_kept_for_a_replica_that_is_down() {
 }
 
 #[test]
-fn replica_that_restarts_and_leads_before_its_download_deletes_nothing() {
-    let mut test = UnevenReplicas::new("-2");
-    test.fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Down);
-    test.disable();
-    test.fixture.cluster.crash_broker(test.rebuilt, Crash::Kill);
-    test.heal();
-    test.elect_rebuilt();
-    assert_eq!(test.fixture.offset(EARLIEST), 0);
-    test.fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Up);
-    test.assert_nothing_else_is_deleted();
+fn replica_that_restarts_and_leads_before_its_download_deletes_nothing_whatever_the_config_becomes() {
+    let sequences: [&[(&str, Option<&str>)]; 5] = [
+        &[(ENABLE, Some("false")), (ENABLE, None), (DELETE_ON_DISABLE, None)],
+        &[(ENABLE, Some("false"))],
+        &[(ENABLE, Some("false")), (DELETE_ON_DISABLE, Some("false"))],
+        &[(ENABLE, None), (DELETE_ON_DISABLE, None)],
+        &[(ENABLE, None), (ENABLE, Some("true")), (ENABLE, Some("false")), (DELETE_ON_DISABLE, None)],
+    ];
+    for changes in sample_cases(sequences) {
+        let mut test = UnevenReplicas::new("-2");
+        test.set_store(Availability::Down);
+        test.fixture.alter(DELETE_ON_DISABLE, "true");
+        changes.iter().for_each(|(name, value)| test.fixture.change_config(name, *value));
+        test.fixture.cluster.crash_broker(test.rebuilt, Crash::Kill);
+        test.heal();
+        test.elect_rebuilt();
+        assert_eq!(test.fixture.offset(EARLIEST), 0, "{changes:?}");
+        test.set_store(Availability::Up);
+        test.assert_nothing_else_is_deleted();
+    }
 }
 
 #[test]
-fn topic_that_was_never_tiered_is_unaffected_by_its_consent_to_deletion() {
+fn reassignment_does_not_replace_a_complete_log_by_a_copy_of_the_rebuilt_leader() {
+    let mut test = UnevenReplicas::new("-2");
+    test.elect_rebuilt();
+    let [complete, added] = test.others();
+    test.reassign(&[test.rebuilt, complete]);
+    test.wait_until_reassigned();
+    test.set_store(Availability::Down);
+    test.disable();
+    test.reassign(&[test.rebuilt, added]);
+    test.fixture.cluster.world.run_for(3 * SECOND);
+    test.set_store(Availability::Up);
+    test.wait_until_reassigned();
+    test.fixture.wait_until_empty();
+    assert_eq!((test.fixture.offset(EARLIEST), test.log_of(added).0), (0, 0));
+    assert!(test.log_of(added) == test.log_of(test.rebuilt), "the logs should be equal");
+}
+
+#[test]
+fn replica_that_is_down_can_be_replaced_before_the_download() {
+    let mut test = UnevenReplicas::new("-2");
+    test.elect_rebuilt();
+    let [down, added] = test.others();
+    test.reassign(&[test.rebuilt, down]);
+    test.wait_until_reassigned();
+    test.fixture.cluster.stop_broker(down);
+    test.disable();
+    test.reassign(&[test.rebuilt, added]);
+    test.wait_until_reassigned();
+    test.fixture.wait_until_empty();
+    test.fixture.read_all(FetchSource::Leader);
+}
+
+#[test]
+fn topic_that_is_deleted_before_the_download_leaves_no_remote_segments() {
+    let test = UnevenReplicas::new("-2");
+    test.set_store(Availability::Down);
+    test.disable();
+    test.fixture.change_config(ENABLE, None);
+    test.fixture.change_config(DELETE_ON_DISABLE, None);
+    test.fixture.delete_topic();
+    test.set_store(Availability::Up);
+    test.fixture.wait_until_empty();
+}
+
+#[test]
+fn topic_that_is_no_longer_tiered_deletes_records_like_any_other() {
     for is_available in ["true", "false"] {
-        let topic = [("remote.storage.enable", "false"), ("remote.log.delete.on.disable", "true")];
-        let mut fixture =
-            Fixture::with_replicas(1, 2, 2, &topic, &[("remote.log.storage.system.enable", is_available)]);
+        let mut fixture = Fixture::new(1, 2, &[("local.retention.bytes", "-2"), (DELETE_ON_DISABLE, "true")]);
         (0..4).for_each(|_| fixture.wait_for_more(1));
         fixture.cluster.stop_clients(&fixture.history);
+        fixture.alter(ENABLE, "false");
+        fixture.wait_until_empty();
+        for broker in 0..2 {
+            fixture.cluster.stop_broker(broker);
+            fixture.cluster.brokers[broker].set_properties(&[("remote.log.storage.system.enable", is_available)]);
+            fixture.cluster.start_broker(broker);
+            fixture.cluster.world.run_for(2 * SECOND);
+            checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+        }
         let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
         let tp = fixture.tp.clone();
         let deleting = async move {

@@ -197,13 +197,18 @@ impl Fixture {
     }
 
     pub fn alter(&self, name: &'static str, value: &'static str) {
+        self.change_config(name, Some(value));
+    }
+
+    /// Sets a topic config, or deletes it if `value` is `None`.
+    pub fn change_config(&self, name: &'static str, value: Option<&'static str>) {
         let kafka = KafkaClient::new("altering", &self.cluster.hosts());
         let topic = self.tp.0.clone();
-        let altering = async move { kafka.alter_topic(&topic, name, value).await };
+        let altering = async move { kafka.change_topic_config(&topic, name, value).await };
         self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, altering).expect("config change timed out");
     }
 
-    fn delete_topic(&self) {
+    pub fn delete_topic(&self) {
         let kafka = KafkaClient::new("admin", &self.cluster.hosts());
         let deleting = async move { kafka.delete_topic("cold").await };
         self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");

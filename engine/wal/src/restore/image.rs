@@ -87,7 +87,7 @@ impl ImageBuilder {
             }
             partitions.push(empty_partition(replicas, self.leader_epoch));
         }
-        Ok(Some(TopicImage { id: topic.id, name: topic.name.clone(), configs: topic.configs.clone(), partitions }))
+        Ok(Some(TopicImage { name: topic.name.clone(), configs: topic.configs.clone(), partitions, ..*topic }))
     }
 
     /// Returns an internal topic that was created after the backup, as `config` would have a broker create it.
@@ -105,7 +105,7 @@ impl ImageBuilder {
         for index in 0..usize::try_from(request.num_partitions).unwrap_or(1) {
             partitions.push(empty_partition(self.place(name, id, &configs, index, replication)?, self.leader_epoch));
         }
-        Ok(TopicImage { id, name: name.to_owned(), configs, partitions })
+        Ok(TopicImage { id, name: name.to_owned(), configs, was_tiering_disabled: false, partitions })
     }
 
     /// Chooses the replicas of a partition. There are fewer than `replication` if there are not enough brokers.

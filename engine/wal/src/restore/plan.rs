@@ -139,7 +139,7 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         let has_segments = |key| self.tiered.as_ref().is_some_and(|(_, partitions)| partitions.contains(&key));
-        if !topic.configs.contains_key(TIERED) && topic.keys().any(has_segments) {
+        if !topic.configs.contains_key(TIERED) && !topic.was_tiering_disabled && topic.keys().any(has_segments) {
             // Tiering was enabled after the backup, and the WAL may no longer have the tiered records.
             topic.configs.insert(TIERED.to_owned(), "true".to_owned());
         }

@@ -2,10 +2,7 @@
 
 import shutil
 
-import pytest
-
-from support import messages
-from support.cluster import CommandError, EmbeddedBucketCluster, s3_url
+from support.cluster import EmbeddedBucketCluster, s3_url
 from support.protocol.client import EARLIEST
 from support.tiered_cluster import CONFIG, TieredCluster, verify_records
 from support.wait import wait_for
@@ -43,8 +40,7 @@ def test_rebuilt_replica_does_not_decide_what_is_deleted(sandbox):
 
     changes = ("remote.storage.enable=false", "remote.log.delete.on.disable=true")
     cluster.admin("config", "alter", TOPIC, *changes, "--yes", node=1)
-    with pytest.raises(CommandError, match=messages.DISABLED_TIERING_KEEPS_DELETE):
-        cluster.admin("config", "alter", TOPIC, "remote.log.delete.on.disable=false", "--yes", node=1)
+    cluster.admin("config", "alter", TOPIC, "remote.log.delete.on.disable=false", "--yes", node=1)
     wait_for("the remote segments to be deleted", lambda: not cluster.remote_segments(), 60)
     cluster.stop_node(1)
     cluster.wait_for_leader(TOPIC, 2, 30, node=2)

@@ -215,10 +215,6 @@ fn plan(
                 || ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("unknown topic {name}"));
             let topic = image.topic_named(name).ok_or_else(unknown)?;
             check_transition(defaults, image, topic, &config)?;
-            if topic.is_tiered() && !next.contains_key("remote.storage.enable") {
-                // The value is what shows later that the topic may still have remote segments.
-                return Err(invalid_config("to disable tiered storage, set remote.storage.enable to false"));
-            }
             Ok(SetConfigs { resource: ConfigResource::Topic(topic.id), changes })
         }
         Some(ResourceType::Group) => {
@@ -343,13 +339,6 @@ fn check_transition(
             return Err(invalid_config(message));
         }
     }
-    let is_set_to = |name, value| topic.configs.get(name).is_some_and(|set| set.trim().eq_ignore_ascii_case(value));
-    let was_disabled = is_set_to("remote.storage.enable", "false") && is_set_to("remote.log.delete.on.disable", "true");
-    if was_disabled && !config.may_have_remote_segments() {
-        let message = "replicas may still need the topic's remote segments, so remote.log.delete.on.disable must stay \
-             true; once `sakia tier status` shows no segments, delete the topic's remote.storage.enable first";
-        return Err(invalid_config(message));
-    }
     if config.wal_ack == WalAck::Object && topic.wal_ack() == WalAck::Replica {
         check_object_ack_allowed(&topic.name)?;
         let assignments =
@@ -394,7 +383,13 @@ mod tests {
     ) -> Result<String, ErrorCode> {
         let current: Configs = [("retention.ms".into(), "1".into()), (THROTTLED.into(), "0:1".into())].into();
         let id = Uuid::from_bytes([1; 16]);
-        let topic = TopicImage { id, name: "orders".to_owned(), configs: current.clone(), partitions: Vec::new() };
+        let topic = TopicImage {
+            id,
+            name: "orders".to_owned(),
+            configs: current.clone(),
+            was_tiering_disabled: false,
+            partitions: Vec::new(),
+        };
         let mut image = Image::default();
         image.apply(MetadataIndex::new(1), &TopicCreated { topic: Arc::new(topic) }.into());
         let config = |&(name, config_operation, value): &Entry<'_>| AlterableConfig {

@@ -43,7 +43,6 @@ INVALID_METADATA_EVENTS_COUNT_PATTERN = r"records=(\d+)"
 
 # Admin API errors
 OBJECT_ACK_UNSUPPORTED_BY_BROKER_1 = "broker 1 does not"
-DISABLED_TIERING_KEEPS_DELETE = "remote.log.delete.on.disable must stay true"
 DISABLE_TIERING_NEEDS_DELETE = "remote.log.delete.on.disable=true"
 
 # `sakia cluster shards`
