@@ -143,20 +143,30 @@ impl Continuation {
             return;
         }
         let offsets = (gap_end.get() - self.position.get()).min(FILLER_OFFSETS_MAX);
-        let filler = BatchHeader {
-            base_offset: self.position,
-            len: HEADER_LEN,
-            leader_epoch: None,
-            crc: 0,
-            attributes: Attributes::default(),
-            last_offset_delta: OffsetDelta::new(offsets - 1),
-            base_timestamp_ms: NO_TIMESTAMP_MS,
-            max_timestamp_ms: NO_TIMESTAMP_MS,
-            producer: None,
-            record_count: 0,
-        };
-        self.position = write_empty_batch(&filler, out).next_offset();
+        self.position = write_filler(self.position, OffsetDelta::new(offsets - 1), None, out).next_offset();
     }
+}
+
+/// Appends a batch without records or a producer to `out`, and returns its header.
+pub fn write_filler(
+    base_offset: Offset,
+    last_offset_delta: OffsetDelta,
+    leader_epoch: Option<LeaderEpoch>,
+    out: &mut Vec<u8>,
+) -> BatchHeader {
+    let filler = BatchHeader {
+        base_offset,
+        len: HEADER_LEN,
+        leader_epoch,
+        crc: 0,
+        attributes: Attributes::default(),
+        last_offset_delta,
+        base_timestamp_ms: NO_TIMESTAMP_MS,
+        max_timestamp_ms: NO_TIMESTAMP_MS,
+        producer: None,
+        record_count: 0,
+    };
+    write_empty_batch(&filler, out)
 }
 
 fn check_gap(from: Offset, to: Offset) -> Result<(), ContinuationError> {

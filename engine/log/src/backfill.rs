@@ -18,6 +18,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,7 +37,7 @@ use crate::segment::{FileKind, Position, Segment, indexed, is_in_offset_range};
 use crate::segments::{SegmentStore, list_snapshots, write_index};
 use crate::tail::LogWriter;
 use crate::walk::walk;
-use crate::{LogError, LogReset, ReplicaAppendError, snapshot};
+use crate::{GapPolicy, LogError, LogReset, ReplicaAppendError, snapshot};
 
 pub(super) const BACKFILL_FILE: &str = "older-in-bucket";
 
@@ -169,13 +170,33 @@ impl Backfill {
     pub(crate) async fn prepend_segment(&self, batches: Vec<Bytes>, writer: &Rc<LogWriter>) -> Result<(), LogError> {
         let _maintenance = self.store.lock_for_maintenance().await?;
         for batches in split_into_segments(batches).into_iter().rev() {
-            self.prepend_locked(batches, writer).await?;
+            let base = first_offset(&batches).unwrap_or(Offset::ZERO);
+            self.prepend_locked(base, batches, GapPolicy::Contiguous, writer).await?;
         }
         Ok(())
     }
 
-    async fn prepend_locked(&self, batches: Vec<Bytes>, writer: &Rc<LogWriter>) -> Result<(), LogError> {
-        let (index, end) = build_index(&batches, self.store.segments().first_base())?;
+    /// Returns the end of the segment's last offset gap, or zero if it has none.
+    pub(crate) async fn prepend_segment_with_gaps(
+        &self,
+        start: Offset,
+        batches: Vec<Bytes>,
+        writer: &Rc<LogWriter>,
+    ) -> Result<Offset, LogError> {
+        let _maintenance = self.store.lock_for_maintenance().await?;
+        let base = first_offset(&batches).map_or(start, |first| first.min(start));
+        self.prepend_locked(base, batches, GapPolicy::AllowGaps, writer).await
+    }
+
+    async fn prepend_locked(
+        &self,
+        base: Offset,
+        batches: Vec<Bytes>,
+        gap_policy: GapPolicy,
+        writer: &Rc<LogWriter>,
+    ) -> Result<Offset, LogError> {
+        let offsets = base..self.store.segments().first_base();
+        let IndexedSegment { index, end, last_gap_end } = build_index(&batches, offsets, gap_policy)?;
         // The journal may have entries of a deleted segment with the same base offset and a different length.
         writer.fence_journal().await?;
         let content = blocking(move || batches.concat()).await;
@@ -187,7 +208,7 @@ impl Backfill {
             max_timestamp_known: true,
             ..Segment::existing(index.base(), end, wall_clock_ms())
         });
-        Ok(())
+        Ok(last_gap_end)
     }
 
     pub(crate) async fn try_finish(&self, tiered: Option<&LogReset>) -> Result<bool, LogError> {
@@ -237,34 +258,45 @@ fn split_into_segments(batches: Vec<Bytes>) -> Vec<Vec<Bytes>> {
     segments
 }
 
-/// Builds the index and computes the length of a segment made of `batches`, which must be contiguous and end at
-/// `below`.
-fn build_index(batches: &[Bytes], below: Offset) -> Result<(SegmentIndex, Position), LogError> {
-    let mut index: Option<SegmentIndex> = None;
-    let mut end: Option<Offset> = None;
+fn first_offset(batches: &[Bytes]) -> Option<Offset> {
+    batches.iter().flat_map(|piece| walk(piece)).next().map(|step| step.header.base_offset)
+}
+
+struct IndexedSegment {
+    index: SegmentIndex,
+    end: Position,
+    last_gap_end: Offset,
+}
+
+/// Indexes the segment with `offsets` that is made of `batches`. Even if gaps are allowed, it must not end with one.
+fn build_index(batches: &[Bytes], offsets: Range<Offset>, gap_policy: GapPolicy) -> Result<IndexedSegment, LogError> {
+    let mut index = SegmentIndex::new(offsets.start);
+    let mut end = offsets.start;
+    let mut last_gap_end = Offset::ZERO;
     let mut at = Position::ZERO;
     for piece in batches {
         let mut steps = walk(piece);
         for step in steps.by_ref() {
             let base = step.header.base_offset;
-            if let Some(end) = end.filter(|end| *end != base) {
+            let continues = base == end || (gap_policy == GapPolicy::AllowGaps && base > end);
+            if !continues || !is_in_offset_range(offsets.start, step.header.last_offset()) {
                 return Err(LogError::Rejected(ReplicaAppendError::UnexpectedOffset { base, end }));
             }
-            index.get_or_insert_with(|| SegmentIndex::new(base)).add(indexed(&step.header, at));
+            if base > end {
+                last_gap_end = base;
+            }
+            index.add(indexed(&step.header, at));
             at = at.advance(step.header.len);
-            end = Some(step.header.next_offset());
+            end = step.header.next_offset();
         }
         if steps.position() != piece.len() {
             return Err(LogError::Rejected(ReplicaAppendError::IncompleteBatch { valid_bytes: steps.position() }));
         }
     }
-    match (index, end) {
-        (Some(index), Some(end)) if end == below => Ok((index, at)),
-        (_, end) => Err(LogError::Rejected(ReplicaAppendError::UnexpectedOffset {
-            base: below,
-            end: end.unwrap_or(Offset::ZERO),
-        })),
+    if offsets.is_empty() || end != offsets.end {
+        return Err(LogError::Rejected(ReplicaAppendError::UnexpectedOffset { base: offsets.end, end }));
     }
+    Ok(IndexedSegment { index, end: at, last_gap_end })
 }
 
 #[cfg(test)]

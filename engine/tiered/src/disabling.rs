@@ -12,18 +12,18 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use sakia_io::{TaskPriority, blocking, spawn};
-use sakia_log::{AtLeastOne, ReadBounds};
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerId, Offset};
+use sakia_protocol::batch::{BatchHeader, headers};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, OffsetDelta};
 use sakia_protocol::list_offsets::{EARLIEST_LOCAL, LATEST_TIERED};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use sakia_protocol::mirror::write_filler;
 use sakia_remote::StoreError;
 use sakia_remote::cost::Purpose;
 use sakia_remote::tiered::has_valid_checksums;
 use tracing::{debug, info, warn};
 
-use crate::batches::{BatchSelection, select_batches};
 use crate::error::TieringError;
 use crate::metadata_topic::REQUEST_TIMEOUT;
 use crate::partitions::TieredPartition;
@@ -158,11 +158,11 @@ async fn download(service: &TieredStorage, state: &TieredPartition) -> Result<()
         if missing.is_empty() || is_interrupted || state.partition.replica().is_out_of_disk_space() {
             return Ok(());
         }
-        let batches = download_newest(service, state, missing).await?;
+        let (start, batches) = download_newest(service, state, missing).await?;
         if state.generation() != generation {
             return Ok(());
         }
-        log.prepend_segment(batches).await?;
+        log.prepend_segment_with_gaps(start, batches).await?;
         state.partition.replica().on_segment_prepended();
         info!(
             topic = state.topic(), partition = %state.key().partition, base = %log.first_segment_base_offset(),
@@ -171,24 +171,25 @@ async fn download(service: &TieredStorage, state: &TieredPartition) -> Result<()
     }
 }
 
-/// Downloads the last batches of `missing` from one remote segment, and returns them in offset order.
+/// Downloads the last batches of `missing` from one remote segment. Returns the offset from which they are complete,
+/// and the batches in offset order.
 async fn download_newest(
     service: &TieredStorage,
     state: &TieredPartition,
     missing: Range<Offset>,
-) -> Result<Vec<Bytes>, TieringError> {
+) -> Result<(Offset, Vec<Bytes>), TieringError> {
     let last = missing.end.previous().expect("the range is not empty");
     let lost = || TieringError::MissingRemoteRecords(last);
     let (remote, _) = state.segment_at(last).filter(|(remote, _)| remote.metadata.base <= last).ok_or_else(lost)?;
     let store = service.store.with_purpose(Purpose::TierRead);
     let finder = SegmentFinder { store: store.clone(), space: service.key_space().clone() };
     let manifest = finder.manifest(&state.key(), &remote).await?.ok_or_else(lost)?;
-    let bounds =
-        ReadBounds { from: missing.start, below: missing.end, bytes_max: usize::MAX, at_least_one: AtLeastOne::Yes };
     let last_part = manifest.parts.partition_point(|part| part.next <= last);
+    let mut start = remote.metadata.base;
     let mut batches = Vec::new();
     for (number, part) in manifest.parts.iter().copied().enumerate().take(last_part + 1).rev() {
         if part.next <= missing.start || batches.iter().map(Bytes::len).sum::<usize>() >= SEGMENT_BYTES {
+            start = part.next;
             break;
         }
         let key = service.key_space().part(&state.key(), &remote.metadata, number);
@@ -196,15 +197,61 @@ async fn download_newest(
             Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => return Err(lost()),
             result => result?,
         };
-        let verify_and_select = move || {
-            if !has_valid_checksums(&bytes, &[part]) {
-                return None;
-            }
-            let BatchSelection::Batches(range, _) = select_batches(&bytes, bounds) else { return None };
-            Some(bytes.slice(range))
-        };
+        let offsets = missing.clone();
+        let verify_and_select = move || has_valid_checksums(&bytes, &[part]).then(|| overlapping(&bytes, offsets));
         batches.push(blocking(verify_and_select).await.ok_or_else(lost)?);
     }
     batches.reverse();
-    Ok(batches)
+    let epoch = state.log().with_epochs(|epochs| epochs.epoch_at(last));
+    batches.extend(final_filler(&batches, last, epoch));
+    Ok((start.max(missing.start), batches))
+}
+
+/// Returns the batches that have any of `offsets`.
+fn overlapping(batches: &Bytes, offsets: Range<Offset>) -> Bytes {
+    let position_of = |is_match: &dyn Fn(&BatchHeader) -> bool| {
+        headers(batches).find(|batch| is_match(&batch.header)).map_or(batches.len(), |batch| batch.position)
+    };
+    let start = position_of(&|batch| batch.next_offset() > offsets.start);
+    let end = position_of(&|batch| batch.base_offset >= offsets.end);
+    batches.slice(start..end)
+}
+
+/// Returns an empty batch at `last` if `batches` end before it. A segment must end where the next one begins, but the
+/// replica that uploaded the records may have had other segment boundaries when it compacted them.
+fn final_filler(batches: &[Bytes], last: Offset, epoch: Option<LeaderEpoch>) -> Option<Bytes> {
+    let newest = batches.iter().rev().find_map(|part| headers(part).last());
+    if newest.is_some_and(|batch| batch.header.last_offset() >= last) {
+        return None;
+    }
+    let mut filler = Vec::new();
+    write_filler(last, OffsetDelta::new(0), epoch, &mut filler);
+    Some(filler.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn segment_ends_with_a_filler_only_if_compaction_has_removed_its_last_offset() {
+        let epoch = Some(LeaderEpoch::new(3));
+        let mut part = Vec::new();
+        for base in [10, 20, 22] {
+            write_filler(Offset::new(base), OffsetDelta::new(1), epoch, &mut part);
+        }
+        let part = Bytes::from(part);
+        let spans = |start, end| -> Vec<(i64, i64)> {
+            let mut batches = vec![overlapping(&part, Offset::new(start)..Offset::new(end))];
+            batches.extend(final_filler(&batches, Offset::new(end - 1), epoch));
+            let all: Vec<_> = batches.iter().flat_map(|part| headers(part)).map(|batch| batch.header).collect();
+            assert!(all.iter().all(|batch| batch.leader_epoch == epoch));
+            all.iter().map(|batch| (batch.base_offset.get(), batch.next_offset().get())).collect()
+        };
+        assert_eq!(spans(11, 22), [(10, 12), (20, 22)]);
+        assert_eq!(spans(0, 20), [(10, 12), (19, 20)]);
+        assert_eq!(spans(12, 16), [(15, 16)]);
+        assert_eq!(spans(12, 30), [(20, 22), (22, 24), (29, 30)]);
+        assert_eq!(spans(12, 21), [(20, 22)], "the log must get to reject a batch that does not fit");
+    }
 }

@@ -889,6 +889,18 @@ impl Log {
         self.0.backfill.prepend_segment(batches, &self.0.writer).await
     }
 
+    /// Like [`Self::prepend_segment`], for batches between which compaction may have left offset gaps. The segment
+    /// starts at `start`, or with its first batch if that begins earlier.
+    ///
+    /// # Errors
+    /// [`LogError::Rejected`] if the batches overlap, span more than 2^31 offsets, or do not end at the first segment's
+    /// base offset.
+    pub async fn prepend_segment_with_gaps(&self, start: Offset, batches: Vec<Bytes>) -> Result<(), LogError> {
+        let last_gap_end = self.0.backfill.prepend_segment_with_gaps(start, batches, &self.0.writer).await?;
+        self.0.cleaner.on_gap(last_gap_end);
+        Ok(())
+    }
+
     /// Ends the backfill if no records are missing, and returns whether it did. The check is needed because retention
     /// may have deleted a segment since the last one was prepended.
     ///

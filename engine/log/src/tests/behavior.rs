@@ -913,6 +913,31 @@ fn backfill_restores_earlier_records_across_restart() {
 }
 
 #[test]
+fn prepended_segment_may_have_gaps_except_at_its_end() {
+    let at = |base| replicated(&batch(2, 10, 0), offset(base), epoch(1));
+    let config = || LogConfig { deleted_records: DeletedRecords::InTieredStorage, ..small_segments() };
+    let site = TestMachine::new(41);
+    site.run(async move {
+        let log = open(config(), closed()).await;
+        let epochs = EpochCache::of(&[(1, 0)]);
+        log.reset(LogReset { at: offset(30), start: offset(5), epochs, producers: None }).await.unwrap();
+        for invalid in [vec![], vec![at(10), at(27)], vec![at(10), at(29)], vec![at(27), at(28)]] {
+            let prepended = log.prepend_segment_with_gaps(offset(5), invalid).await;
+            assert!(matches!(prepended, Err(LogError::Rejected(ReplicaAppendError::UnexpectedOffset { .. }))));
+        }
+        log.prepend_segment_with_gaps(offset(5), vec![at(10), at(28)]).await.unwrap();
+        assert_eq!((log.first_segment_base_offset(), log.compacted_end()), (offset(5), offset(28)));
+    });
+    site.machine.crash(Crash::PowerLoss);
+    site.machine.power_on();
+    site.run(async move {
+        let log = open(config(), crashed()).await;
+        assert_eq!((log.local_log_start_offset(), log.written_offset()), (offset(5), offset(30)));
+        assert_eq!(read_all(&log).await, [at(10), at(28)].concat());
+    });
+}
+
+#[test]
 fn backfilled_fillers_are_divided_among_segments() {
     let site = TestMachine::new(41);
     let end = offset(5_000_000_000);

@@ -24,7 +24,7 @@ const WAL_BYTES: &str = "kafka_server_remote_wal_fetch_bytes_total";
 
 fn start_cluster(spec: ClusterSpec, configs: &[(&'static str, &str)]) -> Cluster {
     let configs = [("log.cleaner.backoff.ms", "100")].iter().chain(configs);
-    let configs = configs.map(|(name, value)| (*name, (*value).to_owned())).collect();
+    let configs = configs.map(|(name, value)| (*name, (*value).to_owned())).chain(spec.configs).collect();
     Cluster::started(1, &ClusterSpec { configs, ..spec })
 }
 
@@ -141,6 +141,51 @@ fn follower_catches_up_across_gaps_and_takes_over() {
         table.assert_compacted();
         assert_eq!(run(&table.cluster, async |kafka| offset_of(kafka, LATEST).await), 170);
     }
+}
+
+#[test]
+fn rebuilt_replica_downloads_across_gaps_when_tiered_storage_is_disabled() {
+    let configs = [
+        ("remote.log.storage.system.enable", "true"),
+        ("remote.log.storage.url", "s3://sakia-cold/tier"),
+        ("remote.log.manager.task.interval.ms", "500"),
+        ("remote.log.metadata.topic.num.partitions", "1"),
+        ("remote.log.metadata.topic.replication.factor", "2"),
+    ];
+    let configs = configs.map(|(name, value)| (name, value.to_owned())).into();
+    let mut table = Table::new(ClusterSpec { configs, ..ClusterSpec::default() }, "false");
+    let alter = |table: &Table, name: &'static str, value: &'static str| {
+        run(&table.cluster, async move |kafka| kafka.alter_topic(TOPIC, name, value).await);
+    };
+    let first_segment = |table: &Table| read_replica_log(&table.cluster.brokers[1], &table.tp).unwrap().first_segment;
+    for _ in 0..2 {
+        table.write(50);
+        table.assert_compacted();
+    }
+    alter(&table, "cleanup.policy", "delete");
+    alter(&table, "remote.storage.enable", "true");
+    table.cluster.world.run_for(5 * SECOND);
+    table.cluster.lose_disk(1);
+    table.cluster.start_broker(1);
+    table.cluster.world.run_for(3 * SECOND);
+    wait_full_isr(&table.cluster, std::slice::from_ref(&table.tp));
+    assert_eq!(first_segment(&table), 100, "the rebuilt replica should skip the remote segments");
+
+    alter(&table, "remote.log.delete.on.disable", "true");
+    alter(&table, "remote.storage.enable", "false");
+    let deleted = table.cluster.world.run_until(MINUTE, |_| table.cluster.tiered_objects().is_empty());
+    deleted.expect("the remote segments should be deleted");
+    table.cluster.crash_broker(1, Crash::PowerLoss);
+    table.cluster.heal();
+    table.cluster.world.run_for(3 * SECOND);
+    wait_full_isr(&table.cluster, std::slice::from_ref(&table.tp));
+    table.make_leader(1);
+    assert_eq!(first_segment(&table), 0);
+    table.assert_compacted();
+
+    alter(&table, "cleanup.policy", "compact");
+    table.write(50);
+    table.assert_compacted();
 }
 
 #[test]
