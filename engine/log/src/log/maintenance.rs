@@ -201,7 +201,8 @@ impl Log {
     /// [`LogError::Unreadable`] if an index that is needed for a segment's age cannot be read.
     pub async fn apply_retention(&self, now_ms: i64, below: Offset) -> Result<Offset, LogError> {
         let store = &self.0.store;
-        // Capture the configuration for which the caller computed `below`, before any await.
+        // The caller computed `below` for this config. Each of the two irreversible steps compares it again: enabling
+        // tiered storage must stop the log start offset from advancing, and disabling it must stop the deletions.
         let config = self.config();
         let maintenance = store.lock_for_maintenance().await?;
         let expired_end = self.select_expired_segments(now_ms, below, config).await?;

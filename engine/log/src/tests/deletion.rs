@@ -99,6 +99,27 @@ fn retention_and_the_journal_fence_do_not_hold_the_write_lock() {
 }
 
 #[test]
+fn disabling_tiering_stops_the_deletion_of_copied_segments_at_once() {
+    let site = TestMachine::new(2);
+    let disk = site.machine.disk();
+    site.run(async move {
+        let disabled = LogConfig { deleted_records: DeletedRecords::InTieredStorage, ..expiring() };
+        let log = open(LogConfig { deletes_copied_only: true, ..disabled }, closed()).await;
+        fill(&log).await;
+        disk.slow(Duration::from_millis(100));
+        let busy = log.clone();
+        let retention =
+            spawn(TaskPriority::Background, async move { busy.apply_retention(0, busy.written_offset()).await });
+        while log.first_segment_base_offset() == offset(0) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        log.update_config(disabled);
+        retention.await.unwrap();
+        assert_eq!((log.log_start_offset(), log.first_segment_base_offset()), (offset(0), offset(1)));
+    });
+}
+
+#[test]
 fn crash_at_any_step_of_retention_expires_all_segments_or_none() {
     for crash in [Crash::Kill, Crash::PowerLoss] {
         for steps in 0.. {
