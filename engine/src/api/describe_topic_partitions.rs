@@ -173,8 +173,8 @@ mod tests {
                 id: Uuid::from_bytes([number; 16]),
                 name: (*name).to_owned(),
                 configs: Configs::new(),
-was_tiering_disabled: false,
-partitions: vec![partition; *partitions],
+                was_tiering_disabled: false,
+                partitions: vec![partition; *partitions],
             };
             image.apply(MetadataIndex::new(1), &TopicCreated { topic: Arc::new(topic) }.into());
         }

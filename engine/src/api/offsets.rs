@@ -343,7 +343,13 @@ mod tests {
         };
         let id = ORDERS_ID;
         let partitions = vec![partition; 2];
-        let topic = Arc::new(TopicImage { id, name: "orders".to_owned(), configs: Configs::new(), was_tiering_disabled: false, partitions });
+        let topic = Arc::new(TopicImage {
+            id,
+            name: "orders".to_owned(),
+            configs: Configs::new(),
+            was_tiering_disabled: false,
+            partitions,
+        });
         let mut image = Image::default();
         image.apply(MetadataIndex::new(1), &TopicCreated { topic }.into());
         image

@@ -290,7 +290,13 @@ fn create_topic(key: TopicIdPartition, partition: PartitionImage) -> Event {
 }
 
 fn create_topic_with(id: Uuid, partitions: Vec<PartitionImage>) -> Event {
-    let topic = TopicImage { id, name: TOPIC.to_owned(), configs: BTreeMap::default(), was_tiering_disabled: false, partitions };
+    let topic = TopicImage {
+        id,
+        name: TOPIC.to_owned(),
+        configs: BTreeMap::default(),
+        was_tiering_disabled: false,
+        partitions,
+    };
     Event::from(TopicCreated { topic: Arc::new(topic) })
 }
 
@@ -631,7 +637,13 @@ fn time_to_open_logs(partitions: usize) -> Duration {
     let created = keys.map(|key| {
         let name = format!("topic-{}", key.topic_id.as_bytes()[0]);
         let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
-        let topic = TopicImage { id: key.topic_id, name, configs: BTreeMap::default(), was_tiering_disabled: false, partitions };
+        let topic = TopicImage {
+            id: key.topic_id,
+            name,
+            configs: BTreeMap::default(),
+            was_tiering_disabled: false,
+            partitions,
+        };
         Event::from(TopicCreated { topic: Arc::new(topic) })
     });
     let created: Vec<Event> = created.collect();
@@ -661,7 +673,13 @@ fn failed_log_open_is_retried_while_other_logs_are_served() {
     let good = partition_on_shard(1, 2);
     let named = |key: TopicIdPartition, name: &str| {
         let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
-        let topic = TopicImage { id: key.topic_id, name: name.to_owned(), configs: BTreeMap::default(), was_tiering_disabled: false, partitions };
+        let topic = TopicImage {
+            id: key.topic_id,
+            name: name.to_owned(),
+            configs: BTreeMap::default(),
+            was_tiering_disabled: false,
+            partitions,
+        };
         Event::from(TopicCreated { topic: Arc::new(topic) })
     };
     // Error 12 is `ENOMEM`.
@@ -1037,7 +1055,8 @@ fn rejected_isr_proposal_is_dropped_and_lost_one_is_retried() {
 /// Returns an event that creates a topic with `min.insync.replicas=2`.
 fn create_min_isr_2_topic(key: TopicIdPartition, partitions: Vec<PartitionImage>) -> Event {
     let configs = [("min.insync.replicas".to_owned(), "2".to_owned())].into();
-    let topic = TopicImage { id: key.topic_id, name: TOPIC.to_owned(), configs, was_tiering_disabled: false, partitions };
+    let topic =
+        TopicImage { id: key.topic_id, name: TOPIC.to_owned(), configs, was_tiering_disabled: false, partitions };
     Event::from(TopicCreated { topic: Arc::new(topic) })
 }
 
@@ -1419,7 +1438,13 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
             sakia_io::fs::replace_file(format!("{dir}/00000000000000000000.log").as_ref(), content).await.unwrap();
             let name = format!("topic{number}");
             let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
-            let topic = TopicImage { id: key.topic_id, name, configs: BTreeMap::default(), was_tiering_disabled: false, partitions };
+            let topic = TopicImage {
+                id: key.topic_id,
+                name,
+                configs: BTreeMap::default(),
+                was_tiering_disabled: false,
+                partitions,
+            };
             created.push(Event::from(TopicCreated { topic: Arc::new(topic) }));
         }
         broker.send_image(&[1], &created).await;
