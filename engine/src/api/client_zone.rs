@@ -14,6 +14,7 @@ use sakia_io::{LogRateLimiter, now};
 use sakia_metrics::label_value;
 use sakia_network::connection::Request;
 use sakia_remote::cost::ZoneRelation;
+use sakia_replica::partition::relay_route::ProduceRoute;
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 
@@ -35,6 +36,7 @@ pub(super) struct ClientZone {
 pub(super) struct ConnectionZone {
     rack: RefCell<Option<Arc<str>>>,
     inferred: RefCell<Option<InferredZone>>,
+    direct_route: RefCell<Option<Arc<ProduceRoute>>>,
     is_relayed: bool,
 }
 
@@ -99,6 +101,16 @@ impl ZoneResolver {
             return None;
         }
         connection.inferred(request, &self.replicas.current_config().zone_ranges)
+    }
+
+    /// Returns the route of a produce request that a client in another zone has sent itself, unless it is an admin
+    /// client. The requests of a connection share it for as long as their zone stays the same.
+    pub(super) fn direct_route(&self, connection: &ConnectionZone, request: &Request) -> Option<Arc<ProduceRoute>> {
+        let zone = self.relay_zone(connection, request)?;
+        let mut cached = connection.direct_route.borrow_mut();
+        cached.take_if(|route| !matches!(&**route, ProduceRoute::Direct { zone: known, .. } if *known == zone));
+        let new_route = || Arc::new(ProduceRoute::Direct { zone, listener: request.listener.name.clone() });
+        Some(cached.get_or_insert_with(new_route).clone())
     }
 
     fn relation_to(&self, zone: &Arc<str>, request: &Request) -> ZoneRelation {

@@ -95,7 +95,7 @@ impl PendingProduce {
         view: &ProduceView,
         shape: RequestShape,
         relayed: Option<Box<RelayedProduce>>,
-        route: Option<ProduceRoute>,
+        route: Option<Arc<ProduceRoute>>,
     ) -> Self {
         Self {
             acks: view.acks().unwrap_or(Acks::Leader),
@@ -108,7 +108,7 @@ impl PendingProduce {
             shape,
             path: ReplicationPath::Direct,
             relayed,
-            route: route.map(Arc::new),
+            route,
         }
     }
 
@@ -258,7 +258,7 @@ pub(super) async fn start(
         let starting = RelayedProduce::start(&context, &request, &view, &denied, &state.relay, &mut shape);
         relayed = Some(Box::new(Box::pin(starting).await));
     }
-    let route = if zone == ZoneRelation::Other { direct_route(&context, &state.zone, &request) } else { None };
+    let route = if zone == ZoneRelation::Other { context.zones.direct_route(&state.zone, &request) } else { None };
     let mut pending = PendingProduce::new(&view, shape, relayed, route);
     dispatch_batches(&context, &view, &denied, request.api_version, verification, &mut pending).await;
     recycle(&context, view);
@@ -271,12 +271,6 @@ pub(super) async fn start(
         context.traffic.produce.record_response(zone, &response);
         response
     })
-}
-
-/// Returns the route of a request that a client in another zone has sent itself, unless it is an admin client.
-fn direct_route(context: &ApiContext, connection: &ConnectionZone, request: &Request) -> Option<ProduceRoute> {
-    let zone = context.zones.relay_zone(connection, request)?;
-    Some(ProduceRoute::Direct { zone, listener: request.listener.name.clone() })
 }
 
 /// Like [`start`], for a request from a relay, which measures the client itself. The future also returns the slowest
@@ -296,7 +290,7 @@ pub(super) async fn start_relayed(
     // Only a producer with `acks=all` waits for replication.
     let shape = RequestShape::relayed(is_limited && view.acks() == Some(Acks::All));
     let zone = context.zones.relay_zone(&ConnectionZone::default(), &request);
-    let mut pending = PendingProduce::new(&view, shape, None, Some(ProduceRoute::Relayed { zone, stamp }));
+    let mut pending = PendingProduce::new(&view, shape, None, Some(Arc::new(ProduceRoute::Relayed { zone, stamp })));
     dispatch_batches(&context, &view, &denied, request.api_version, verification, &mut pending).await;
     recycle(&context, view);
     request.release_frame();
