@@ -29,7 +29,7 @@ use crate::store_claim::{StoreClaim, StoreId};
 const FORMAT: Format = Format { name: "metadata image", magic: b"SKIM", version: 1 };
 
 /// The topic configuration key that selects the acknowledgement mode for `acks=all`.
-const WAL_ACK: &str = "remote.wal.ack";
+pub const WAL_ACK: &str = "remote.wal.ack";
 
 /// The topic configuration key that enables tiered storage.
 pub const TIERED: &str = "remote.storage.enable";

@@ -16,6 +16,7 @@ pub mod leader_ranking;
 pub mod producer_ids;
 pub mod read_replica;
 mod reassignment;
+pub mod relay;
 pub mod restore;
 pub mod scram;
 pub mod store_capability;

@@ -227,6 +227,9 @@ impl Scenario {
                 for at in [at - SECOND, at, at + 2 * SECOND] {
                     faults.push((at..at + 400 * MS, Fault::StopCleanly(random.index(self.spec.brokers))));
                 }
+                // One broker learns of the new routes late, both as a leader and for its Metadata responses.
+                let stale_metadata = Fault::Delay(Endpoint::Broker(victim), Endpoint::Controller, 50 * MS..150 * MS);
+                faults.push((at - SECOND..at + 3 * SECOND, stale_metadata));
             }
         }
         self.is_planned &= faults.is_empty();

@@ -19,6 +19,7 @@ use sakia_io::{maybe_yield, now, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
+use sakia_metadata::relay::{has_listener, relay_in_zone};
 use sakia_network::connection::Request;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::error::ErrorCode;
@@ -30,7 +31,6 @@ use sakia_protocol::messages::metadata::{
 use sakia_replica::cluster::messages::{ControlMessage, TopicRequester};
 use sakia_replica::pacing::pace;
 use sakia_replica::partition::has_read_replicas;
-use sakia_replica::partition::relay_route::{has_listener, relay_in_zone};
 
 use super::authorization::supported_operations;
 use super::client_zone::ConnectionZone;

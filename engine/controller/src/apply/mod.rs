@@ -11,6 +11,7 @@ mod features;
 mod object_ack;
 mod partitions;
 pub(crate) mod reassignments;
+mod relays;
 mod security;
 mod store_failures;
 pub(crate) mod takeovers;
@@ -69,6 +70,7 @@ pub fn decide_proposal(image: &Image, index: MetadataIndex, proposal: &Proposal)
 pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<Decision, CommandError> {
     let mut decision = evaluate(image, index, command)?;
     wal_metadata::move_partitions(image, &mut decision.events);
+    relays::bump_leader_epochs(image, &mut decision.events);
     Ok(decision)
 }
 

@@ -26,6 +26,7 @@ mod broker_health;
 mod features;
 mod leader_racks;
 mod reassignments;
+mod relays;
 mod restarts;
 mod security;
 mod takeovers;

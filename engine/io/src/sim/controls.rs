@@ -39,6 +39,12 @@ impl NetworkControl {
         state.retry_woken();
     }
 
+    /// Makes new connections from one machine to another fail until `heal_all`, as a stateful firewall does.
+    /// Established ones keep working.
+    pub fn refuse_connections(&self, from: &Machine, to: &Machine) {
+        self.state.borrow_mut().network.refuse_connections(from.machine_id(), to.machine_id());
+    }
+
     /// Partitions a machine from all other machines that currently exist.
     pub fn isolate(&self, machine: &Machine) {
         let state = &mut *self.state.borrow_mut();

@@ -77,6 +77,7 @@ pub type Corruptor = Box<dyn FnMut(&Bytes) -> Option<Bytes>>;
 #[derive(Default)]
 struct Link {
     partitioned: bool,
+    refuses_connections: bool,
     latency: Option<Range<Duration>>,
     corruptor: Option<Corruptor>,
 }
@@ -313,7 +314,8 @@ impl Network {
             .filter(|(_, listener)| listener.machine_id == machine_id && listener.port == port)
             .map(|(id, _)| *id)
             .collect();
-        let result = if candidates.is_empty() {
+        let is_refused = self.links.get(&(from, machine_id)).is_some_and(|link| link.refuses_connections);
+        let result = if is_refused || candidates.is_empty() {
             Err(libc::ECONNREFUSED)
         } else {
             let target = *self.random.pick(&candidates);

@@ -20,6 +20,7 @@ use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log
 use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_metadata::image::BrokerState;
 use sakia_metadata::impairment::Impairments;
+use sakia_metadata::relay::RELAY_DEFAULT_FEATURE;
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, STORE_PROBE_FEATURE};
 use sakia_metadata::store_claim::StoreId;
 use sakia_network::peer::RpcError;
@@ -477,6 +478,7 @@ impl BrokerLifecycle {
             (STORE_PROBE_FEATURE, i16::from(capability_level.is_none())),
             (READ_REPLICA_FEATURE, i16::from(self.context.is_read_replica())),
             (CORDONED_FEATURE, i16::from(is_cordoned)),
+            (RELAY_DEFAULT_FEATURE, i16::from(config.topic_defaults.wal_relay)),
         ];
         let feature = |(name, level): (&str, i16)| Feature {
             name: name.to_owned(),

@@ -246,14 +246,29 @@ impl Partition {
         {
             return leader.update(replica, record);
         }
+        let is_next_epoch = self.leader_epoch().is_some_and(|epoch| epoch.next() == record.leader_epoch);
+        if is_next_epoch && record.wal_ack == WalAck::Replica {
+            return self.continue_leadership(record, broker_epoch);
+        }
         // Slices beyond the end of the log are replaced by what this leader appends.
         let mut unindexed = self.step_down();
         unindexed.retain(|slice| slice.next > replica.log.log_end_offset());
         replica.report_discarded(unindexed);
 
-        let leader = Leader::start(replica, record, broker_epoch);
+        let leader = Leader::start(replica, record, broker_epoch, relay_route::RelayFence::default());
         self.role_mut().enter(Role::Leader(Box::new(leader)));
         replica.wake_fetches();
+    }
+
+    /// Starts the leader epoch that follows this replica's own. No other broker has led in between, so the appended
+    /// batches keep waiting for their acknowledgement, as in Kafka, and the unchanged relays keep their requests (R7).
+    fn continue_leadership(&self, record: &PartitionImage, broker_epoch: BrokerEpoch) {
+        let replica = &self.replica;
+        let relays = self.role_mut().take_leader().expect("the replica is the leader").relays;
+        let leader = Leader::start(replica, record, broker_epoch, relays);
+        self.role_mut().enter(Role::Leader(Box::new(leader)));
+        // A smaller ISR may have committed records at once. This also wakes the fetches.
+        replica.advance_high_watermark(Some(replica.high_watermark()));
     }
 
     /// Starts following `leader`. If this replica already follows it in that leader epoch, only applies the record.

@@ -1,45 +1,26 @@
-//! Decides which followers are the relays of a partition, and which batches its leader accepts from them (R36).
+//! Decides which batches the leader of a partition accepts from clients in other zones and from their relays (R36).
 //!
 //! A producer that learns of a new route does not wait for its batches on the old one. Kafka keeps them in order
 //! because the old leader rejects them. Here, both routes may end at the same leader, so it accepts the batches of each
 //! zone on one route at a time. This module performs no I/O.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sakia_config::internal_topics::is_internal;
 use sakia_config::{BrokerConfig, TopicConfig};
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, WalAck};
+use sakia_metadata::relay::{has_listener, is_relay, relays, zone_of};
 use sakia_protocol::ids::{BrokerId, MetadataIndex};
+
+/// How long after the start of a leader epoch even idempotent producers must take the route of their zone. The
+/// rejection is what makes a running producer find a new relay before its metadata expires.
+const REDIRECT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Returns whether the clients of a topic use relays.
 pub fn uses_relays(broker: &BrokerConfig, topic: &str, config: &TopicConfig) -> bool {
-    config.wal_relay && broker.wal.enabled && !is_internal(topic)
-}
-
-/// Returns the relay of a partition for the clients in `zone`, which is its first in-sync follower there.
-///
-/// The leader's own zone has none. Neither has a partition in object mode, whose followers may lack committed records
-/// and so cannot tell a consumer that its offset is out of range.
-pub fn relay_in_zone(image: &Image, partition: &PartitionImage, zone: &str) -> Option<BrokerId> {
-    if partition.wal_ack != WalAck::Replica || zone_of(image, partition.leader?)? == zone {
-        return None;
-    }
-    partition.replicas.iter().copied().find(|id| partition.in_isr(*id) && zone_of(image, *id) == Some(zone))
-}
-
-/// Returns whether `broker` is the relay of a partition for its own zone.
-pub fn is_relay(image: &Image, partition: &PartitionImage, broker: BrokerId) -> bool {
-    zone_of(image, broker).and_then(|zone| relay_in_zone(image, partition, zone)) == Some(broker)
-}
-
-/// Returns whether the clients of `listener` can connect to `relay`. If not, they use the true leader.
-pub fn has_listener(image: &Image, relay: BrokerId, listener: &str) -> bool {
-    image.brokers.get(&relay).is_some_and(|broker| broker.listener(listener).is_some())
-}
-
-fn zone_of(image: &Image, broker: BrokerId) -> Option<&str> {
-    image.brokers.get(&broker)?.rack.as_deref()
+    config.wal_relay && config.wal_ack == WalAck::Replica && broker.wal.enabled && !is_internal(topic)
 }
 
 /// The origin of a relayed request.
@@ -64,38 +45,60 @@ pub enum ProduceRoute {
     },
 }
 
-/// The relays of a partition as its leader knows them, each with the metadata index since which it has been one.
+/// The relays of a partition as its leader knows them.
 #[derive(Default)]
-pub(crate) struct RelayFence(Vec<RelayStamp>);
+pub(crate) struct RelayFence {
+    /// Each relay with the metadata index since which it has been one.
+    granted: Vec<RelayStamp>,
+    redirects_until: Duration,
+}
 
 impl RelayFence {
+    pub(super) fn begin_leader_epoch(&mut self, now: Duration) {
+        self.redirects_until = now + REDIRECT_PERIOD;
+    }
+
     /// Applies the metadata at `index`. `partition` is `None` if its topic does not use relays.
     pub(super) fn update(&mut self, image: &Image, index: MetadataIndex, partition: Option<&PartitionImage>) {
-        let Some(partition) = partition else { return self.0.clear() };
-        self.0.retain(|granted| is_relay(image, partition, granted.relay));
-        for relay in partition.replicas.iter().copied().filter(|id| is_relay(image, partition, *id)) {
-            if self.0.iter().all(|granted| granted.relay != relay) {
-                self.0.push(RelayStamp { relay, metadata_index: index });
+        let Some(partition) = partition else { return self.granted.clear() };
+        self.granted.retain(|granted| is_relay(image, partition, granted.relay));
+        for relay in relays(image, partition) {
+            if self.granted.iter().all(|granted| granted.relay != relay) {
+                self.granted.push(RelayStamp { relay, metadata_index: index });
             }
         }
     }
 
     pub(super) fn has_relays(&self) -> bool {
-        !self.0.is_empty()
+        !self.granted.is_empty()
     }
 
-    /// Returns whether `route` is the current one of its zone. A relayed request must also be no older than its route,
-    /// because its relay may have lost that role and regained it while the request was held up.
+    /// Returns whether `route` is the current one of its zone.
     pub(crate) fn admits(&self, image: &Image, route: &ProduceRoute) -> bool {
-        let granted_in = |zone: &str| self.0.iter().find(|granted| zone_of(image, granted.relay) == Some(zone));
         match route {
             ProduceRoute::Direct { zone, listener } => {
-                granted_in(zone).is_none_or(|granted| !has_listener(image, granted.relay, listener))
+                let granted = self.granted.iter().find(|granted| zone_of(image, granted.relay) == Some(&**zone));
+                granted.is_none_or(|granted| !has_listener(image, granted.relay, listener))
             }
-            ProduceRoute::Relayed { zone, stamp } => zone
-                .as_deref()
-                .and_then(granted_in)
-                .is_some_and(|granted| granted.relay == stamp.relay && granted.metadata_index <= stamp.metadata_index),
+            ProduceRoute::Relayed { zone, stamp } => {
+                self.is_current(*stamp) && zone_of(image, stamp.relay) == zone.as_deref()
+            }
         }
+    }
+
+    /// Like [`Self::admits`], for a batch that its sequence number keeps in order. Its client's zone does not matter,
+    /// so it is accepted even if the brokers disagree about that.
+    pub(crate) fn admits_sequenced(&self, route: &ProduceRoute, now: Duration) -> bool {
+        now >= self.redirects_until
+            && match route {
+                ProduceRoute::Direct { .. } => true,
+                ProduceRoute::Relayed { stamp, .. } => self.is_current(*stamp),
+            }
+    }
+
+    /// Returns whether the sender of a request has been a relay ever since it read the request. It may have lost that
+    /// role and regained it while the request was held up.
+    fn is_current(&self, stamp: RelayStamp) -> bool {
+        self.granted.iter().any(|it| it.relay == stamp.relay && it.metadata_index <= stamp.metadata_index)
     }
 }

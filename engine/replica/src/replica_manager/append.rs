@@ -48,6 +48,14 @@ impl PendingBatch {
     fn sender(&self) -> Option<BatchProducer> {
         self.batch.header().producer.filter(|_| !matches!(self.origin, AppendOrigin::Mirror { .. }))
     }
+
+    /// Returns whether the log would reject the batch if it had overtaken an earlier one. An unknown producer may start
+    /// at any sequence number.
+    fn is_sequenced(&self, partition: &Partition) -> bool {
+        let Some(producer) = self.sender() else { return false };
+        let is_known = || partition.log().with_producers(|producers| producers.producer(producer.id).is_some());
+        producer.base_sequence.is_some_and(|sequence| sequence == 0 || is_known())
+    }
 }
 
 struct BlockedBatch {
@@ -225,12 +233,18 @@ impl ReplicaManager {
         if partition.leader().is_none_or(|leader| self.with_image(|image| leader.relays.admits(image, route))) {
             return false;
         }
+        if pending.is_sequenced(partition)
+            && partition.leader().is_some_and(|leader| leader.relays.admits_sequenced(route, now().as_duration()))
+        {
+            return false;
+        }
         partition.metrics().failed_produce_requests.increment();
         if let Some(batches) = self.stale_route_log.record(1, now().as_duration()) {
             info!(
                 topic = partition.topic(), partition = %pending.key.partition, ?route, batches,
-                "rejected batches that have not taken the current route of their zone. If this continues, check that \
-                 all brokers see the same client address and have the same settings for relays and zones"
+                "rejected batches that have not taken the current route of their zone. If this continues, the brokers \
+                 disagree about the route: put az=ZONE in the client ID if a proxy replaces the client's address, and \
+                 set remote.wal.relay.enable and client.zone.address.ranges with `sakia config alter --cluster`"
             );
         }
         let message = "The route from the client's zone to this partition has changed.";

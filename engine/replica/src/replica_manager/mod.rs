@@ -58,7 +58,7 @@ use sakia_metadata::Image;
 use sakia_metrics::{Counters, LocalCounter};
 use sakia_network::peer::PeerConnector;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, TopicIdPartition};
 
 use crate::cluster::messages::ControlMessage;
 use crate::metrics::to_gauge_value;
@@ -66,7 +66,7 @@ use crate::partition::hooks::PartitionHooks;
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult, PartitionError};
 use crate::partition::{OffsetLookup, Partition};
 use crate::placement::{Access, Placement, Router, ShardId};
-use crate::shard::fetcher_updates::FetcherUpdate;
+use crate::shard::fetcher_updates::{FetcherMessage, FetcherUpdate};
 use crate::shard::log_dir::LogDirs;
 use crate::shard::metrics::ReplicaMetrics;
 use crate::shard::upload_queue::UploadQueue;
@@ -361,6 +361,11 @@ impl ReplicaManager {
         if let Some(reader) = self.hooks().remote_reader.get() {
             reader.on_live_traffic();
         }
+    }
+
+    /// Makes the replica fetcher for `leader` close its connection and open a new one.
+    pub fn reconnect_fetcher(&self, leader: BrokerId) {
+        self.context.fetcher_updates.push(leader, FetcherMessage::NewSession);
     }
 
     /// Returns this shard's part of the checkpoint files of the directory at position `log_dir` of `log.dirs`.

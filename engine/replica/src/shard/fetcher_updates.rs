@@ -23,7 +23,8 @@ pub enum FetcherMessage {
     Follow(PartitionFetchState),
     /// Stops fetching a partition.
     Unfollow { key: TopicIdPartition, generation: u64 },
-    /// Starts a new fetch session. The follower has dropped data that the leader sends only once per session.
+    /// Starts a new fetch session on a new connection. The follower has dropped data that the leader sends only once
+    /// per session, or a relay has failed to connect to the leader.
     NewSession,
     /// Makes the leader send again what was in flight, without reconnecting. It takes effect with the next full fetch,
     /// so it suits a partition that begins a new generation, such as after a move to another shard or a reset.

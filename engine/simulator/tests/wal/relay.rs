@@ -228,6 +228,39 @@ fn acknowledged_batches_keep_their_order_while_relays_are_turned_off_and_on() {
     });
 }
 
+/// The producers also get their metadata from the leader, which names the old route for as long as it accepts it.
+#[test]
+fn acknowledged_batches_keep_their_order_while_the_leader_has_stale_metadata() {
+    check_order_during("app,az=az2", [&[2, 1, 2], &[2, 1, 2], &[1]], |cluster| {
+        cluster.world.network().delay(&cluster.brokers[0].machine, &cluster.controllers[0].machine, 150 * MS..151 * MS);
+        for value in ["false", "true"] {
+            run(cluster, "app", async move |kafka| kafka.alter_topic(TOPIC, RELAY, value).await);
+            cluster.world.run_for(SECOND);
+        }
+    });
+}
+
+/// Batches wait for the high watermark or are in the bucket when the new leader epochs begin.
+#[test]
+fn route_change_in_one_zone_fails_no_batch_of_another() {
+    let mut cluster = start(vec![vec![1, 2, 3]], &[]);
+    cluster.bucket.change_faults(|faults| faults.extra_latency = 50 * MS);
+    let leader_epoch = |cluster: &Cluster| {
+        run(cluster, "app", async |kafka| kafka.partition(TOPIC, 0).await.expect("the topic exists").1.leader_epoch)
+    };
+    let first_epoch = leader_epoch(&cluster);
+    let producers = ["app,az=az1", "app,az=az2"].map(|client_id| {
+        let kafka = KafkaClient::new(client_id, &cluster.hosts());
+        cluster.world.spawn_client(&cluster.client_machine, pipeline(kafka, 0, 150, 9, 40 * MS))
+    });
+    cluster.world.run_for(SECOND / 2);
+    cluster.crash_broker(2, Crash::Kill);
+    cluster.world.run_for(2 * SECOND);
+    cluster.start_broker(2);
+    assert!(cluster.poll_until(20 * SECOND, || producers.iter().all(|producer| producer.is_done())));
+    assert!(leader_epoch(&cluster) >= first_epoch + 2, "the relay of az3 has not left and returned");
+}
+
 #[test]
 fn acknowledged_batches_keep_their_order_while_the_zone_of_their_address_changes() {
     check_order_during("app", [&[1, 2, 1], &[1, 2, 1], &[1]], |cluster| {
@@ -255,6 +288,23 @@ fn zone_with_a_relay_reaches_the_leader_in_no_other_way() {
     for client_id in ["app", "app,az=az1", "adminclient-1,az=az2"] {
         run(&cluster, client_id, async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
     }
+}
+
+/// A client takes the wrong route if a proxy makes the broker that it asks for metadata see another zone.
+#[test]
+fn batches_that_their_sequence_numbers_order_may_take_any_route() {
+    let cluster = start(vec![vec![1, 2]], &[]);
+    cluster.world.run_for(5 * SECOND);
+    let rejected = ErrorCode::NotLeaderOrFollower.code();
+    run(&cluster, "app,az=az2", async move |kafka| {
+        assert_eq!(leaders(&kafka).await, [Some(2)]);
+        let (producer, _) = kafka.producer_id().await.expect("the broker responds");
+        for (sequence, code) in [(1, rejected), (0, 0), (1, 0), (3, ErrorCode::OutOfOrderSequenceNumber.code())] {
+            let response = produce(kafka.clone(), 1, 0, idempotent(producer, sequence)).await;
+            assert_eq!(response.error_code, code, "sequence {sequence}");
+        }
+        assert_eq!(produce(kafka, 1, 0, numbered(0, 9)).await.error_code, rejected);
+    });
 }
 
 #[test]
@@ -301,6 +351,21 @@ fn relay_that_cannot_reach_the_leader_is_replaced() {
 
     cluster.world.network().heal_all();
     assert!(cluster.poll_until(20 * SECOND, || routes() == [Some(2), Some(2)]));
+}
+
+#[test]
+fn relay_that_still_fetches_but_cannot_open_a_session_is_replaced() {
+    let cluster = start_with_shared_zone(1, vec![vec![1, 2, 3]]);
+    cluster.world.network().refuse_connections(&cluster.brokers[1].machine, &cluster.brokers[0].machine);
+    cluster.world.run_for(3 * SECOND);
+    run(&cluster, "app,az=az2", async |kafka| {
+        assert_eq!(leaders(&kafka).await, [Some(2)]);
+        let response = produce(kafka.clone(), 2, 0, numbered(0, 9)).await;
+        assert_eq!(response.error_code, ErrorCode::NotLeaderOrFollower.code());
+        sleep(3 * SECOND).await;
+        assert_eq!(leaders(&kafka).await, [Some(3)]);
+        pipeline(kafka, 0, 3, 9, MS).await;
+    });
 }
 
 #[test]

@@ -15,7 +15,7 @@
 //! | `download` | leader's combiner | downloads relayed slices |
 //!
 //! This module does not interpret requests. `engine/src/api/relay/` splits them by leader and merges the responses.
-//! [`relay_route`] chooses the relays.
+//! [`sakia_metadata::relay`] chooses the relays.
 
 mod connection;
 mod download;
@@ -36,6 +36,7 @@ use sakia_io::{
     Instant, LogRateLimiter, OneshotReceiver, OneshotSender, Sender, TaskPriority, now, oneshot, spawn, timeout,
 };
 use sakia_metadata::image::TopicImage;
+use sakia_metadata::relay::is_relay;
 use sakia_metrics::{Counter, Counters, Gauges, declare_metrics, metric};
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_replica::partition::messages::ReplicationPath;
@@ -62,6 +63,9 @@ const OPEN_WAIT: Duration = Duration::from_secs(2);
 
 /// Replaces `OPEN_WAIT` after a failure. It is short because the wait delays the client's other partitions too.
 const REOPEN_WAIT: Duration = Duration::from_millis(100);
+
+/// The shortest time between two reconnections of a replica fetcher that a shard requests.
+const FETCHER_RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 
 declare_metrics! {
     pub struct RelayMetrics {
@@ -90,6 +94,7 @@ pub struct Relay {
     leader_memory: LeaderMemory,
     producer_order: ProducerOrderGuard,
     failure_log: LogRateLimiter<BrokerId>,
+    fetcher_reconnects: LogRateLimiter<BrokerId>,
 }
 
 /// A shard's relationship with one leader.
@@ -123,6 +128,7 @@ impl Relay {
             windows_bytes,
             producer_order: ProducerOrderGuard::default(),
             failure_log: LogRateLimiter::default(),
+            fetcher_reconnects: LogRateLimiter::new(FETCHER_RECONNECT_INTERVAL),
         })
     }
 
@@ -135,7 +141,7 @@ impl Relay {
     pub fn remote_leader(&self, key: &TopicIdPartition) -> Option<BrokerId> {
         self.replicas.with_image(|image| {
             let partition = image.partition(key)?;
-            let is_relay = relay_route::is_relay(image, partition, self.replicas.config.node_id);
+            let is_relay = is_relay(image, partition, self.replicas.config.node_id);
             partition.leader.filter(|leader| is_relay && image.is_live(*leader))
         })
     }
@@ -196,7 +202,10 @@ impl Relay {
                 self.links.borrow_mut().insert(leader, Link::Open(Rc::downgrade(&session)));
                 session.run().await
             }
-            Err(error) => Err(error),
+            Err(error) => {
+                self.reconnect_fetcher(leader);
+                Err(error)
+            }
         };
         let mut links = self.links.borrow_mut();
         links.remove(&leader);
@@ -206,6 +215,16 @@ impl Relay {
         self.metrics.relay.session_failures.increment();
         if let Some(failures) = self.failure_log.record_for(leader, 1, now().as_duration()) {
             warn!(%leader, %error, failures, "relay session failed; clients retry their pending requests");
+        }
+    }
+
+    /// Makes this broker leave the ISRs of a leader to which it can no longer connect. An older fetch connection may
+    /// still work, and would keep it the route of its zone although it cannot relay anything (R36).
+    fn reconnect_fetcher(&self, leader: BrokerId) {
+        let is_live = self.replicas.with_image(|image| image.is_live(leader));
+        if is_live && self.fetcher_reconnects.record_for(leader, 1, now().as_duration()).is_some() {
+            warn!(%leader, "failed to open a relay session; reconnecting the replica fetcher to check the leader");
+            self.replicas.reconnect_fetcher(leader);
         }
     }
 

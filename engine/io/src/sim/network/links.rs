@@ -71,6 +71,10 @@ impl Network {
         self.release_all(now);
     }
 
+    pub(crate) fn refuse_connections(&mut self, from: MachineId, to: MachineId) {
+        self.links.entry((from, to)).or_default().refuses_connections = true;
+    }
+
     pub(crate) fn set_latency(&mut self, from: MachineId, to: MachineId, latency: Range<Duration>) {
         self.links.entry((from, to)).or_default().latency = Some(latency);
     }

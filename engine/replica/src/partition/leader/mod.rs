@@ -105,8 +105,13 @@ pub(crate) struct ReplicationStatus {
 }
 
 impl Leader {
-    /// Starts a new leader epoch at the end of the log.
-    pub(super) fn start(replica: &LocalReplica, record: &PartitionImage, broker_epoch: BrokerEpoch) -> Self {
+    /// Starts a new leader epoch at the end of the log. `relays` is empty unless the leadership continues.
+    pub(super) fn start(
+        replica: &LocalReplica,
+        record: &PartitionImage,
+        broker_epoch: BrokerEpoch,
+        relays: RelayFence,
+    ) -> Self {
         let log = &replica.log;
         let context = &replica.context;
         let generation = replica.begin_generation();
@@ -145,11 +150,12 @@ impl Leader {
             has_throttled_replica: has_throttled_replica(replica, record),
             read_replicas: ReadReplicaTracker::default(),
             redirects: RedirectTracker::default(),
-            relays: RelayFence::default(),
+            relays,
             mirror: MirrorTracker::default(),
             timestamps: TimestampCache::default(),
         };
         leader.fills.update(record);
+        leader.relays.begin_leader_epoch(clock());
         leader.update_relays(replica);
         leader.transfers.update(record, leader.is_stream_replaced(replica));
         // This may lower the high watermark to the written offset. A stale one must not acknowledge new records.
