@@ -37,7 +37,7 @@ use crate::segment::{FileKind, Position, Segment, indexed, is_in_offset_range};
 use crate::segments::{SegmentStore, list_snapshots, write_index};
 use crate::tail::LogWriter;
 use crate::walk::walk;
-use crate::{GapPolicy, LogError, LogReset, ReplicaAppendError, snapshot};
+use crate::{GapPolicy, LogError, LogReset, ReplicaAppendError};
 
 pub(super) const BACKFILL_FILE: &str = "older-in-bucket";
 
@@ -222,8 +222,7 @@ impl Backfill {
             && oldest_snapshot.is_some_and(|oldest| (first_base..oldest).contains(at))
         {
             // The snapshots and transaction indexes of the backfilled segments are built from this one.
-            let encoded = producers.clone().walk(snapshot::encode).await;
-            self.store.replace_file(&self.store.path(FileKind::Snapshot, *at), encoded).await?;
+            self.store.replace_file(&self.store.path(FileKind::Snapshot, *at), producers.to_vec()).await?;
         }
         self.store.remove_file(&self.store.dir().join(STAGING_FILE)).await?;
         self.store.remove_file(&self.store.dir().join(BACKFILL_FILE)).await?;

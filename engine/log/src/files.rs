@@ -49,7 +49,12 @@ pub(crate) fn decode_or_warn<T, E: std::fmt::Display>(
     bytes: &[u8],
     decode: impl FnOnce(&[u8]) -> Result<T, E>,
 ) -> Option<T> {
-    let decoded = decode(bytes).inspect_err(|parse_error| {
+    ok_or_warn(path, decode(bytes))
+}
+
+/// Returns the decoded contents of the file at `path`, or logs that it is corrupt.
+pub(crate) fn ok_or_warn<T, E: std::fmt::Display>(path: &Path, decoded: Result<T, E>) -> Option<T> {
+    let decoded = decoded.inspect_err(|parse_error| {
         tracing::warn!(file = %path.display(), %parse_error, "state file is corrupt; rebuilding it");
     });
     decoded.ok()

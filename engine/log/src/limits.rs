@@ -62,6 +62,10 @@ pub const PRODUCER_WINDOW_BATCHES: usize = 5;
 /// about a millisecond.
 pub const PRODUCERS_ON_SHARD_MAX: usize = 4096;
 
+/// The number of producers of one partition at which its leader rejects new ones, however much memory it has. The
+/// manifest of a remote segment could not hold the snapshot of many more.
+pub const PRODUCERS_PER_LOG_MAX: usize = 8_000_000;
+
 /// The maximum number of open transactions per partition. At the limit, the leader rejects the first batch of another.
 pub const OPEN_TRANSACTIONS_MAX: usize = 32_768;
 

@@ -283,7 +283,7 @@ impl<'a> SegmentReader<'a> {
             CacheLookup::Lost => return without_history(),
         };
         let epochs = manifest.epochs.iter().copied().collect();
-        let producers = snapshot::decode(&manifest.producers, remote.metadata.next).ok();
+        let producers = snapshot::verify(&manifest.producers).is_ok().then(|| manifest.producers.clone());
         RemoteAuxState::Ready(Box::new(LogReset { at: remote.metadata.next, start: log_start, epochs, producers }))
     }
 

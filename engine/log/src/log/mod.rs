@@ -71,6 +71,7 @@ use crate::cleaner::{CleanableRange, CleanerState};
 use crate::epochs::LeaderEpochs;
 use crate::files::create_dir_durably;
 use crate::health::{LogHealth, LogId};
+use crate::limits::PRODUCERS_PER_LOG_MAX;
 use crate::producers::aborted::TxnIndexes;
 use crate::producers::{
     ProducerError, ProducerMemory, ProducerMemoryShare, ProducerState, ProducerStateManager, SequenceCheck,
@@ -762,15 +763,16 @@ impl Log {
     }
 
     /// Returns whether a leader may append a client's batch of this producer, and records it if not. It may not if the
-    /// log does not know the producer yet and the broker's memory for producer state is exhausted.
+    /// log does not know the producer yet and the broker's memory for producer state is exhausted, or the log has
+    /// [`PRODUCERS_PER_LOG_MAX`] producers.
     pub fn admit_producer(&self, producer: BatchProducer) -> bool {
         let memory = &self.0.resources.producer_memory;
         // Markers and the other batches of coordinators have no sequence numbers.
-        let is_rejected = memory.is_exhausted()
+        let is_rejected = (memory.is_exhausted() || self.producer_ids() >= PRODUCERS_PER_LOG_MAX)
             && producer.base_sequence.is_some()
             && self.with_producers(|producers| producers.producer(producer.id).is_none());
         if is_rejected {
-            memory.record_rejection(self.topic());
+            memory.record_rejection(self.topic(), self.producer_ids());
         }
         !is_rejected
     }

@@ -5,9 +5,11 @@
 //! reads what the shorter log needs from disk, switches all parts of the log in one step, and then updates the files.
 //! Appending during a truncation is an assertion failure, and cancelling a truncation takes the log offline.
 
+use bytes::Bytes;
 use sakia_io::wall_clock_ms;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::Offset;
+use tracing::warn;
 
 use super::{Log, Parts};
 use crate::cleaner::CleanedSegment;
@@ -29,8 +31,8 @@ pub struct LogReset {
     pub start: Offset,
     /// The leader epochs of the records below `at`.
     pub epochs: EpochCache,
-    /// The producer state at offset `at`, if known.
-    pub producers: Option<ProducerState>,
+    /// The producer snapshot at offset `at`, if there is one. It should have passed [`snapshot::verify`].
+    pub producers: Option<Bytes>,
 }
 
 /// What a log needs from disk to continue after a truncation.
@@ -121,10 +123,8 @@ impl Log {
     /// [`LogError::DiskFull`] if the new state cannot be written. The log is then unchanged.
     pub async fn reset(&self, reset: LogReset) -> Result<(), LogError> {
         assert!(reset.start <= reset.at, "log start offset must not exceed the log end offset");
-        let snapshot = match reset.producers.clone() {
-            Some(producers) => Some(producers.walk(snapshot::encode).await),
-            None => None,
-        };
+        let producers = self.load_producers(&reset).await;
+        let snapshot = reset.producers.as_deref().filter(|_| producers.is_some());
         let Parts { health, store, writer, .. } = &*self.0;
         let _maintenance = store.maintenance_lock.lock().await;
         let _write_guard = writer.write_lock.lock().await;
@@ -138,18 +138,30 @@ impl Log {
             guard.end();
             return Err(error);
         }
-        self.apply_reset(reset).await.map_err(|error| health.fail_if_disk_full(error))?;
+        self.apply_reset(reset, producers.unwrap_or_default())
+            .await
+            .map_err(|error| health.fail_if_disk_full(error))?;
         guard.end();
         Ok(())
     }
 
-    async fn apply_reset(&self, reset: LogReset) -> Result<(), LogError> {
+    /// Returns the producer state of a reset, unless its snapshot is missing or invalid.
+    async fn load_producers(&self, reset: &LogReset) -> Option<ProducerState> {
+        let loaded = snapshot::load(reset.producers.clone()?, reset.at).await;
+        if let Err(error) = &loaded {
+            let dir = self.0.store.dir().display();
+            warn!(%dir, offset = %reset.at, %error, "restarting the log without its invalid producer snapshot");
+        }
+        loaded.ok()
+    }
+
+    async fn apply_reset(&self, reset: LogReset, producers: ProducerState) -> Result<(), LogError> {
         let Parts { store, flusher, writer, reader, epochs, cleaner, .. } = &*self.0;
         writer.restart_at(LogPosition::start_of(reset.at), Vec::new());
         store.segments_mut().reset(reset.start, reset.at, wall_clock_ms());
         flusher.reset_to(reset.at);
         epochs.replace(LeaderEpochs::new(reset.epochs));
-        self.replace_producers(reset.producers.unwrap_or_default(), reset.at, Offset::ZERO);
+        self.replace_producers(producers, reset.at, Offset::ZERO);
         reader.disk_reads.invalidate_all();
 
         self.debug_assert_offsets();

@@ -14,6 +14,8 @@ use sakia_io::{LogRateLimiter, now};
 use sakia_metrics::LimitGauge;
 use tracing::warn;
 
+use crate::limits::PRODUCERS_PER_LOG_MAX;
+
 /// The largest part of the caches that the state borrows. The rest of the tails must exceed the upload queue, whose
 /// leases would otherwise block appends during an outage of the bucket.
 const BORROWED_PERCENT_MAX: usize = 50;
@@ -82,15 +84,17 @@ impl ProducerMemory {
         self.budget.in_use() >= self.budget.limit()
     }
 
-    pub(crate) fn record_rejection(&self, topic: &str) {
+    pub(crate) fn record_rejection(&self, topic: &str, partition_producers: usize) {
         self.budget.gauge.record_reached();
         if let Some(rejected) = self.log_limiter.record(1, now().as_duration()) {
             warn!(
                 topic,
+                partition_producers,
                 rejected,
                 limit_bytes = self.budget.limit(),
-                "rejecting new producers because the memory for producer state is exhausted. Reuse producers, lower \
-                 producer.id.expiration.ms, or raise memory.budget.bytes"
+                "rejecting new producers because the memory for producer state is exhausted, or the partition has \
+                 {PRODUCERS_PER_LOG_MAX} of them. Reuse producers, lower producer.id.expiration.ms, or raise \
+                 memory.budget.bytes"
             );
         }
     }

@@ -4,15 +4,13 @@ use std::io;
 use std::ops::{Range, RangeBounds};
 use std::path::Path;
 
-use sakia_io::blocking;
 use sakia_protocol::batch::{BatchHeader, scan};
 use sakia_protocol::ids::Offset;
 
 use super::txn_index::{AbortedTxn, TxnIndex};
 use super::{ProducerState, ProducerStateManager, snapshot};
 use crate::LogError;
-use crate::files::{decode_or_warn, read_if_exists};
-use crate::limits::PRODUCERS_ON_SHARD_MAX;
+use crate::files::{ok_or_warn, read_if_exists};
 use crate::read::LogReader;
 use crate::segment::FileKind;
 use crate::segments::{SegmentStore, list_snapshots};
@@ -122,7 +120,6 @@ pub(crate) async fn producers_at(reader: &LogReader, end: Offset) -> Result<Prod
 pub(crate) async fn read_snapshot(dir: &Path, offset: Offset) -> io::Result<Option<ProducerState>> {
     let path = FileKind::Snapshot.path(dir, offset);
     let Some(bytes) = read_if_exists(&path).await? else { return Ok(None) };
-    let is_large = bytes.len() > PRODUCERS_ON_SHARD_MAX * snapshot::ENTRY_BYTES;
-    let decode = move || decode_or_warn(&path, &bytes, |bytes| snapshot::decode(bytes, offset));
-    Ok(if is_large { blocking(decode).await } else { decode() })
+    let loaded = snapshot::load(bytes.into(), offset).await;
+    Ok(ok_or_warn(&path, loaded))
 }

@@ -14,18 +14,25 @@
 //! several. Sakia writes every retained batch, so that a retry is still detected as a duplicate after recovery or
 //! truncation.
 
+use bytes::Bytes;
+use sakia_io::blocking;
 use sakia_protocol::batch::crc::crc32c;
 use sakia_protocol::binary::{Binary, Cursor, DecodeError, binary_struct};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerId};
 use smallvec::SmallVec;
 
-use crate::limits::PRODUCER_WINDOW_BATCHES;
+use crate::limits::{PRODUCER_WINDOW_BATCHES, PRODUCERS_ON_SHARD_MAX, PRODUCERS_PER_LOG_MAX};
 use crate::producers::{BatchMetadata, ProducerEntry, ProducerState};
 
 const VERSION: i16 = 1;
 const HEADER_BYTES: usize = 10;
 const CRC_START: usize = 6;
-pub(super) const ENTRY_BYTES: usize = 46;
+const ENTRY_BYTES: usize = 46;
+
+const _: () = assert!(
+    PRODUCERS_PER_LOG_MAX * PRODUCER_WINDOW_BATCHES * ENTRY_BYTES < 1 << 31,
+    "a snapshot must leave space in a segment manifest, whose length is a u32"
+);
 
 struct Header {
     version: i16,
@@ -88,26 +95,44 @@ fn push_entry(
     Offset::to_wire(producer.open_transaction).put(bytes);
 }
 
-/// Parses a snapshot taken at offset `end`. A snapshot that refers to later offsets belongs to another log and is
-/// rejected.
+/// Checks the version, the size and the checksum of a snapshot, which takes a small part of the time to decode it.
 ///
 /// # Errors
-/// Returns the failed check. The caller then uses an older snapshot and replays more of the log.
-pub fn decode(bytes: &[u8], end: Offset) -> Result<ProducerState, SnapshotError> {
+/// Returns the failed check.
+pub fn verify(bytes: &[u8]) -> Result<(), SnapshotError> {
+    verified_entries(bytes).map(drop)
+}
+
+fn verified_entries(bytes: &[u8]) -> Result<&[[u8; ENTRY_BYTES]], SnapshotError> {
     let wrong_length = SnapshotError::Length(bytes.len());
-    let mut input = Cursor::new(bytes);
-    let Header { version, crc, count } = input.read().map_err(|_| wrong_length)?;
+    let Header { version, crc, count } = Cursor::new(bytes).read().map_err(|_| wrong_length)?;
     if version != VERSION {
         return Err(SnapshotError::Version(version));
     }
     if crc32c(&bytes[CRC_START..]) != crc {
         return Err(SnapshotError::Checksum);
     }
-    let (entries, rest) = input.rest().as_chunks::<ENTRY_BYTES>();
+    let (entries, rest) = bytes[HEADER_BYTES..].as_chunks::<ENTRY_BYTES>();
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     if !rest.is_empty() || entries.len() != count {
         return Err(wrong_length);
     }
+    Ok(entries)
+}
+
+/// Like [`decode`], but runs on the blocking pool if the snapshot is large.
+pub(crate) async fn load(bytes: Bytes, end: Offset) -> Result<ProducerState, SnapshotError> {
+    let is_large = bytes.len() > PRODUCERS_ON_SHARD_MAX * ENTRY_BYTES;
+    if is_large { blocking(move || decode(&bytes, end)).await } else { decode(&bytes, end) }
+}
+
+/// Parses a snapshot taken at offset `end`. A snapshot that refers to later offsets belongs to another log and is
+/// rejected.
+///
+/// # Errors
+/// Returns the failed check. The caller then uses an older snapshot and replays more of the log.
+pub fn decode(bytes: &[u8], end: Offset) -> Result<ProducerState, SnapshotError> {
+    let entries = verified_entries(bytes)?;
     let mut producers = ProducerState::default();
     let mut previous: Option<ProducerEntry> = None;
     for (at, entry) in entries.iter().enumerate() {
@@ -248,11 +273,13 @@ mod tests {
         let bytes = encode(&producers());
         for len in 0..bytes.len() {
             assert!(decode(&bytes[..len], END).is_err(), "truncated at {len}");
+            assert!(verify(&bytes[..len]).is_err(), "truncated at {len}");
         }
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
             assert!(decode(&corrupt, END).is_err(), "bit {bit}");
+            assert!(verify(&corrupt).is_err(), "bit {bit}");
         }
     }
 }

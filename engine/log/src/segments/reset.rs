@@ -34,12 +34,12 @@ pub(crate) async fn commit_reset(
     dir: &Path,
     at: Offset,
     epochs: &EpochCache,
-    snapshot: Option<Vec<u8>>,
+    snapshot: Option<&[u8]>,
 ) -> io::Result<()> {
     let mut state = epochs.encode();
     if let Some(snapshot) = snapshot {
         state.push(SNAPSHOT_SEPARATOR);
-        state.extend(snapshot);
+        state.extend_from_slice(snapshot);
     }
     fs::replace_file(&reset_path(dir, at), state).await
 }

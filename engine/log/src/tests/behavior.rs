@@ -16,8 +16,8 @@ use super::harness::{
     produced, read_all, release, replicated, resources, shared, small_segments, wait_until_written,
 };
 use crate::index::{IndexConfig, OFFSET_ENTRY_BYTES};
-use crate::limits::SCAN_BYTES;
-use crate::producers::{ProducerError, ProducerState};
+use crate::limits::{PRODUCERS_ON_SHARD_MAX, SCAN_BYTES};
+use crate::producers::{ProducerError, ProducerState, snapshot};
 use crate::retention::RetentionConfig;
 use crate::segment::{FileKind, RollConfig};
 use crate::segments::reset::commit_reset;
@@ -866,7 +866,8 @@ fn backfill_restores_earlier_records_across_restart() {
             producers.record(&BatchHeader::parse(&batch).unwrap(), None);
         }
         log.begin_backfill(offset(5)).await.unwrap();
-        log.reset(LogReset { at: offset(30), start: offset(5), epochs, producers: Some(producers) }).await.unwrap();
+        let producers = Some(snapshot::encode(&producers).into());
+        log.reset(LogReset { at: offset(30), start: offset(5), epochs, producers }).await.unwrap();
         append(&log, &produced(3, 0, 0, 10)).await;
         let retention = RetentionConfig { bytes: Some(0), age: None };
         log.update_config(LogConfig { retention, ..small_segments() });
@@ -968,10 +969,29 @@ async fn backfilling_log(dir: &str) -> Log {
 }
 
 #[test]
+fn reset_restores_a_large_snapshot_unless_it_belongs_to_a_longer_log() {
+    let count = i64::try_from(2 * PRODUCERS_ON_SHARD_MAX).unwrap();
+    let mut state = ProducerState::default();
+    for id in 0..count {
+        state.record(&BatchHeader::parse(&replicated(&produced(id, 0, 0, 1), offset(id), epoch(0))).unwrap(), None);
+    }
+    TestMachine::new(47).run(async move {
+        let log = open(small_segments(), closed()).await;
+        for (at, is_valid) in [(offset(count), true), (offset(count - 1), false)] {
+            let producers = Some(snapshot::encode(&state).into());
+            log.reset(LogReset { at, start: offset(0), epochs: EpochCache::default(), producers }).await.unwrap();
+            assert!(log.producers() == if is_valid { state.clone() } else { ProducerState::default() });
+            assert_eq!(fs::exists(&FileKind::Snapshot.path(PARTITION_DIR.as_ref(), at)).await.unwrap(), is_valid);
+        }
+    });
+}
+
+#[test]
 fn reset_file_has_the_epochs_and_then_the_snapshot() {
     TestMachine::new(1).run(async {
         backfilling_log(PARTITION_DIR).await;
-        for (snapshot, expected) in [(None, &b"0\n1\n3 5\n"[..]), (Some(vec![7, 0, 8]), b"0\n1\n3 5\n\0\x07\0\x08")] {
+        for (snapshot, expected) in [(None, &b"0\n1\n3 5\n"[..]), (Some(&[7_u8, 0, 8][..]), b"0\n1\n3 5\n\0\x07\0\x08")]
+        {
             commit_reset(PARTITION_DIR.as_ref(), offset(100), &EpochCache::of(&[(3, 5)]), snapshot).await.unwrap();
             assert_eq!(fs::read_file(&TestMachine::path(RESET_FILE)).await.unwrap(), expected);
         }
@@ -1016,7 +1036,7 @@ fn crash_during_reset_leaves_the_old_log_or_the_new_one() {
                 let point = log.flush().await.unwrap();
                 flushed.replace(Some(point));
                 let epochs = if has_state { EpochCache::of(&[(3, 5)]) } else { EpochCache::default() };
-                let producers = has_state.then(ProducerState::default);
+                let producers = has_state.then(|| snapshot::encode(&ProducerState::default()).into());
                 log.reset(LogReset { at: offset(at), start: offset(5), epochs, producers }).await.unwrap();
             });
             site.world.run_until(LIMIT, |_| recovery_point.borrow().is_some()).unwrap();

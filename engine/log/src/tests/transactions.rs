@@ -18,8 +18,8 @@ use super::harness::{
     small_segments, wait_until_written,
 };
 use crate::limits::{SEGMENT_ABORTED_TXNS_MAX, UNREPLICATED_TXNS_MAX};
-use crate::producers::ProducerError;
 use crate::producers::replay::producers_at;
+use crate::producers::{ProducerError, snapshot};
 use crate::{
     AppendError, AppendOrigin, AtLeastOne, DeletedRecords, GapPolicy, Log, LogConfig, LogError, LogReset, RecoveryInfo,
     ShutdownKind,
@@ -310,7 +310,8 @@ fn backfilled_transactions_are_known_once_the_backfill_is_complete() {
         let log = open(small_segments(), crashed()).await;
         let epochs = [(epoch(0), offset(0))].into_iter().collect();
         log.begin_backfill(offset(0)).await.unwrap();
-        log.reset(LogReset { at: offset(5), start: offset(0), epochs, producers: Some(producers) }).await.unwrap();
+        let producers = Some(snapshot::encode(&producers).into());
+        log.reset(LogReset { at: offset(5), start: offset(0), epochs, producers }).await.unwrap();
         assert_eq!(log.last_stable_offset(offset(5)), offset(0));
         log.append_as_follower(&batches[5..].concat(), GapPolicy::Contiguous).unwrap();
         wait_until_written(&log).await;

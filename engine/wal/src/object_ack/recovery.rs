@@ -527,12 +527,11 @@ impl EpochOpener<'_> {
             Ok(_) | Err(WalRecoveryError::Scan(_)) => return Ok(at),
             Err(error) => return Err(error),
         };
-        let producers = snapshot::decode(&checkpoint.producers, checkpoint.end)
-            .map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
+        snapshot::verify(&checkpoint.producers).map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
         let epochs = checkpoint.epochs.iter().copied().collect();
         let start = log.log_start_offset().max(self.record.log_start).max(checkpoint.start);
         log.begin_backfill(start).await?;
-        let reset = LogReset { at: checkpoint.end, start, epochs, producers: Some(producers) };
+        let reset = LogReset { at: checkpoint.end, start, epochs, producers: Some(checkpoint.producers) };
         self.truncate(Truncation::Reset(Box::new(reset))).await?;
         Ok(checkpoint.end)
     }

@@ -148,7 +148,7 @@ impl RestoredLeaders {
             Some(first) if seed.log_start == seed.local_start => (first.header.base, first.header.base),
             _ => (seed.local_start, seed.log_start),
         };
-        let producers = snapshot::decode(&seed.producers, at).ok();
+        let producers = snapshot::verify(&seed.producers).is_ok().then(|| seed.producers.clone());
         let reset = LogReset { at, start, epochs: seed.epochs.iter().copied().collect(), producers };
         partition.truncate_for_recovery(Truncation::Reset(Box::new(reset))).await?;
         self.wal.append_slices(partition, slices, is_leader).await?;
