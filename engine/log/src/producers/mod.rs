@@ -127,6 +127,11 @@ impl ProducerEntry {
         });
     }
 
+    /// Returns how many entries of a snapshot the producer takes.
+    fn snapshot_entries(&self) -> usize {
+        self.window.len().max(1)
+    }
+
     fn last_offset(&self) -> Option<Offset> {
         self.window.last().map(|batch| batch.last_offset)
     }
@@ -196,6 +201,8 @@ pub struct ProducerState {
     entries: ProducerTable,
     /// The producers with an open transaction by its first offset, because every fetch needs the smallest.
     open: BTreeMap<Offset, ProducerId>,
+    /// The sum of [`ProducerEntry::snapshot_entries`].
+    snapshot_entries: usize,
 }
 
 impl ProducerState {
@@ -313,11 +320,14 @@ impl ProducerState {
     /// Replicated and replayed batches are recorded without validation, because the log is authoritative.
     pub fn record(&mut self, batch: &BatchHeader, marker: Option<TxnMarker>) -> Option<CompletedTxn> {
         let producer = batch.producer?;
-        let mut entry = self.producer(producer.id).unwrap_or_else(|| ProducerEntry::new(producer.epoch));
+        let known = self.producer(producer.id);
+        self.snapshot_entries -= known.as_ref().map_or(0, ProducerEntry::snapshot_entries);
+        let mut entry = known.unwrap_or_else(|| ProducerEntry::new(producer.epoch));
         let was_open = entry.open_transaction;
         entry.record(batch, producer, marker);
         let is_open = entry.open_transaction;
         self.entries.insert(producer.id, &entry);
+        self.snapshot_entries += entry.snapshot_entries();
         if let (None, Some(first)) = (was_open, is_open) {
             self.open.insert(first, producer.id);
         }
@@ -345,9 +355,13 @@ impl ProducerState {
         recent: Offset,
     ) -> Option<ProducerId> {
         self.entries.retain_page(from, |producer| {
-            producer.open_transaction.is_some()
+            let is_kept = producer.open_transaction.is_some()
                 || producer.last_offset().is_some_and(|last| last >= recent)
-                || now_ms.saturating_sub(producer.last_timestamp_ms) < after_ms
+                || now_ms.saturating_sub(producer.last_timestamp_ms) < after_ms;
+            if !is_kept {
+                self.snapshot_entries -= producer.snapshot_entries();
+            }
+            is_kept
         })
     }
 
@@ -397,6 +411,7 @@ impl ProducerState {
         let len = self.len();
         self.open.extend(producer.open_transaction.map(|first| (first, id)));
         self.entries.insert(id, producer);
+        self.snapshot_entries += producer.snapshot_entries();
         self.len() > len
     }
 }
@@ -578,6 +593,29 @@ mod tests {
         expire(&mut producers, 1090 + 86_400_000, 86_400_000);
         assert!(producers.is_empty());
         assert_eq!(code(producers.check(&batch(5, 3, 77, 1, 0))), 0);
+    }
+
+    #[test]
+    fn snapshot_length_is_known_without_encoding() {
+        let check = |producers: &ProducerState| {
+            let encoded = snapshot::encode(producers);
+            assert_eq!(snapshot::encoded_len(producers), encoded.len());
+            assert_eq!(snapshot::encoded_len(&snapshot::decode(&encoded, Offset::new(2000)).unwrap()), encoded.len());
+        };
+        let mut producers = ten();
+        check(&producers);
+        // A batch without a sequence number leaves the window of its new epoch empty.
+        let mut unsequenced = batch(5, 5, 0, 1, 1103);
+        unsequenced.producer = unsequenced.producer.map(|producer| BatchProducer { base_sequence: None, ..producer });
+        for header in [batch(6, 0, 0, 1, 1100), batch(6, 0, 1, 1, 1101), batch(5, 4, 0, 1, 1102), unsequenced] {
+            producers.record(&header, None);
+            check(&producers);
+        }
+        for (now_ms, remaining) in [(1102, 1), (1104, 0)] {
+            expire(&mut producers, now_ms, 1);
+            assert_eq!(producers.len(), remaining);
+            check(&producers);
+        }
     }
 
     #[test]

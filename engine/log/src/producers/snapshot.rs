@@ -56,8 +56,14 @@ pub enum SnapshotError {
     Entry(usize),
 }
 
+/// Returns the length of what [`encode`] would return, in constant time.
+pub fn encoded_len(producers: &ProducerState) -> usize {
+    HEADER_BYTES + producers.snapshot_entries * ENTRY_BYTES
+}
+
 pub fn encode(producers: &ProducerState) -> Vec<u8> {
-    let mut bytes = vec![0; HEADER_BYTES];
+    let mut bytes = Vec::with_capacity(encoded_len(producers));
+    bytes.resize(HEADER_BYTES, 0);
     let mut count: i32 = 0;
     for (id, producer) in producers.iter() {
         let producer = &producer;

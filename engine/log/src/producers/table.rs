@@ -88,7 +88,7 @@ impl ProducerTable {
     pub(super) fn retain_page(
         &mut self,
         from: ProducerId,
-        keep: impl Fn(&ProducerEntry) -> bool,
+        mut keep: impl FnMut(&ProducerEntry) -> bool,
     ) -> Option<ProducerId> {
         let number = self.page_of(from);
         let page = self.pages.get(number)?;

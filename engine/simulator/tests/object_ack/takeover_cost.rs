@@ -59,7 +59,12 @@ fn value(load: Load, partition: i32, request: usize) -> Bytes {
     format!("p{partition}:{request} {}", "x".repeat(load.value_bytes)).into()
 }
 
-/// Sends the requests one after the other. Returns the last batch of each partition.
+/// Returns the number of the oldest request that a producer with five requests in flight could retry.
+fn oldest_retry(load: Load) -> usize {
+    load.requests.saturating_sub(5 * load.producers)
+}
+
+/// Sends the requests one after the other. Returns the batches of the [`oldest_retry`].
 async fn write(kafka: Rc<KafkaClient>, load: Load) -> Vec<Bytes> {
     let mut producers = Vec::new();
     while producers.len() < load.producers {
@@ -67,14 +72,17 @@ async fn write(kafka: Rc<KafkaClient>, load: Load) -> Vec<Bytes> {
     }
     let (topic_id, view) = kafka.partition(TOPIC, 0).await.expect("the topic exists");
     let leader = kafka.peer(view.leader.expect("the partition has a leader")).expect("the broker is known");
-    let mut batches = Vec::new();
+    let mut retried = Vec::new();
     for number in 0..load.requests {
         let (id, epoch) = producers[number % load.producers];
         let base_sequence = i32::try_from(number / load.producers).ok();
         let producer = BatchProducer { id: ProducerId::new(id), epoch: ProducerEpoch::new(epoch), base_sequence };
         let batch =
             |index| encode(BatchBuilder::new(Compression::None).producer(producer), &[value(load, index, number)]);
-        batches = (0..load.partitions).map(batch).collect();
+        let batches: Vec<Bytes> = (0..load.partitions).map(batch).collect();
+        if number == oldest_retry(load) {
+            retried.clone_from(&batches);
+        }
         let data =
             (0..).zip(&batches).map(|(index, batch)| PartitionProduceData { index, records: Some(batch.clone()) });
         let topic = TopicProduceData { name: TOPIC.to_owned(), topic_id, partition_data: data.collect() };
@@ -82,7 +90,7 @@ async fn write(kafka: Rc<KafkaClient>, load: Load) -> Vec<Bytes> {
         let response = leader.call(&request, 13, REQUEST_TIMEOUT).await.expect("the leader responds");
         assert!(response.responses[0].partition_responses.iter().all(|entry| entry.error_code == 0), "{response:?}");
     }
-    batches
+    retried
 }
 
 /// Sends a batch again until a leader acknowledges it, and returns its offset and the time that this took.
@@ -115,7 +123,7 @@ fn take_over(load: Load) -> Cost {
     let partitions: Vec<TopicPartition> = (0..load.partitions).map(|index| (TOPIC.to_owned(), index)).collect();
     checks::high_watermarks(&cluster, &partitions);
     let writing = write(KafkaClient::new("producer", &cluster.hosts()), load);
-    let last_batches = cluster.world.block_on(&cluster.client_machine, 5 * MINUTE, writing).expect("writes timed out");
+    let retried = cluster.world.block_on(&cluster.client_machine, 5 * MINUTE, writing).expect("writes timed out");
 
     cluster.crash_broker(0, Crash::Kill);
     let bucket = cluster.bucket.clone();
@@ -135,12 +143,11 @@ fn take_over(load: Load) -> Cost {
     assert!(cluster.poll_until(MINUTE, || cluster.controllers[0].metric(FENCED_BROKERS, "") == 1));
     let fenced_at = cluster.world.now();
     let kafka = KafkaClient::new("retrying", &cluster.hosts()[1..]);
-    let retrying =
-        async move { join_all((0..).zip(&last_batches).map(|(index, batch)| retry(&kafka, index, batch))).await };
+    let retrying = async move { join_all((0..).zip(&retried).map(|(index, batch)| retry(&kafka, index, batch))).await };
     let offsets = cluster.world.block_on(&cluster.client_machine, 5 * MINUTE, retrying).expect("no takeover");
     let pause = cluster.world.now() - fenced_at;
-    let last_offset = i64::try_from(load.requests - 1).expect("the offset is small");
-    assert!(offsets.iter().all(|(offset, _)| *offset == last_offset), "a retry was appended: {offsets:?}");
+    let original = i64::try_from(oldest_retry(load)).expect("the offset is small");
+    assert!(offsets.iter().all(|(offset, _)| *offset == original), "a retry was appended: {offsets:?}");
 
     while checks::list_offsets(&cluster, &partitions, EARLIEST_LOCAL).values().any(|offset| *offset > 0) {
         assert!(cluster.world.now() - fenced_at < 5 * MINUTE, "the backfill has not finished");
@@ -162,6 +169,11 @@ fn take_over(load: Load) -> Cost {
 fn partitions_of_all_shards_share_one_get_per_object() {
     let cost = take_over(Load { brokers: 2, partitions: 12, requests: 400, ..SMALL_BATCHES });
     assert!(cost.pause < SECOND && cost.gets_percent <= 115, "{cost:?}");
+}
+
+#[test]
+fn takeover_finds_the_producers_of_a_log_that_the_checkpoints_omit() {
+    take_over(Load { brokers: 2, partitions: 2, producers: 300, requests: 300, missing_states: 1, ..SMALL_BATCHES });
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{LogRateLimiter, TaskPriority, maybe_yield, now, sleep, spawn, timeout};
-use sakia_log::Log;
+use sakia_log::{Log, snapshot};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 use sakia_replica::partition::Partition;
@@ -23,9 +23,6 @@ const TAKEOVER_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 const UPLOAD_TIMEOUT: Duration = Duration::from_millis(250);
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The size of a producer with five batches in a snapshot.
-const PRODUCER_BYTES_MAX: usize = 230;
-
 /// What each leader of a shard has contributed to WAL checkpoints.
 #[derive(Default)]
 pub(crate) struct LogStateCollector {
@@ -38,35 +35,30 @@ impl LogStateCollector {
     pub(crate) async fn collect(self: Rc<Self>, partitions: Vec<Rc<Partition>>) -> CheckpointLogStates {
         let mut previous = self.trackers.take();
         let mut leaders = Vec::new();
+        let mut changed = Vec::new();
         for partition in partitions.iter().filter(|partition| uploaded_offset(partition).is_some()) {
             let generation = partition.generation();
             let tracker = previous.remove(&partition.key()).filter(|tracker| tracker.generation == generation);
             let tracker = tracker.unwrap_or(CheckpointTracker { generation, last_end: None, candidate: None });
-            leaders.push((partition, tracker.last_end, None));
+            let log = partition.log();
+            if tracker.last_end != Some(log.log_end_offset()) {
+                changed.push((log.with_producers(snapshot::encoded_len), leaders.len()));
+            }
+            leaders.push((partition, None));
             self.trackers.borrow_mut().insert(partition.key(), tracker);
         }
-        // A state for which the checkpoint has no room is not encoded, because that takes more memory than the state.
-        // The smallest go first, so that a large state displaces no others.
-        leaders.sort_by_key(|(partition, ..)| partition.log().producer_ids());
-        let mut remaining_bytes = CHECKPOINT_LOGS_BYTES;
-        let mut omitted = 0;
-        for (partition, last_end, state) in &mut leaders {
-            let log = partition.log();
-            if uploaded_offset(partition).is_none() || *last_end == Some(log.log_end_offset()) {
-                continue;
-            }
-            if log.producer_ids() * PRODUCER_BYTES_MAX > remaining_bytes {
-                omitted += 1;
-                continue;
-            }
-            let encoded = snapshot(log).await;
-            remaining_bytes = remaining_bytes.saturating_sub(encoded.producers.len());
-            *state = Some(encoded);
-            maybe_yield().await;
-        }
+        // A state that does not fit into the checkpoint is not encoded, because that takes more memory than the state.
+        let omitted = retain_smallest(&mut changed, CHECKPOINT_LOGS_BYTES);
         report_omitted_states(omitted, &self.omitted_states_log);
+        for (_, index) in changed {
+            let (partition, state) = &mut leaders[index];
+            if uploaded_offset(partition).is_some() {
+                *state = Some(log_state(partition.log()).await);
+                maybe_yield().await;
+            }
+        }
         let deadline = now() + UPLOAD_TIMEOUT;
-        for (partition, _, state) in &leaders {
+        for (partition, state) in &leaders {
             let Some(state) = state else { continue };
             while uploaded_offset(partition).is_some_and(|uploaded| uploaded < state.end) && now() < deadline {
                 sleep(UPLOAD_POLL_INTERVAL).await;
@@ -74,7 +66,7 @@ impl LogStateCollector {
         }
         let mut states = CheckpointLogStates::new();
         let mut trackers = self.trackers.borrow_mut();
-        for (partition, _, state) in leaders {
+        for (partition, state) in leaders {
             let Some(uploaded) = uploaded_offset(partition) else { continue };
             let tracker = trackers.get_mut(&partition.key()).filter(|it| it.generation == partition.generation());
             states.insert(partition.key(), tracker.and_then(|tracker| tracker.next_state(state, uploaded)));
@@ -118,7 +110,8 @@ struct CheckpointTracker {
 }
 
 impl CheckpointTracker {
-    /// Returns the newest state that qualifies. `current` is `None` if the log has not changed.
+    /// Returns the newest state that qualifies. `current` is `None` if the log has not changed, or if its state does not
+    /// fit. The checkpoint then keeps the earlier state, from which a successor replays more records.
     fn next_state(&mut self, current: Option<LogState>, durable_end: Offset) -> Option<LogState> {
         let is_durable = |state: &LogState| state.end <= durable_end;
         let previous = self.candidate.take().filter(is_durable);
@@ -134,16 +127,65 @@ impl CheckpointTracker {
     }
 }
 
+/// Keeps as many of the items, which are paired with their lengths, as fit in `bytes_max`. The smallest go first, so
+/// that a large one displaces no others. Returns how many were removed.
+fn retain_smallest<T>(items: &mut Vec<(usize, T)>, bytes_max: usize) -> usize {
+    let before = items.len();
+    items.sort_by_key(|(length, _)| *length);
+    let mut total = 0;
+    items.retain(|(length, _)| {
+        total += length;
+        total <= bytes_max
+    });
+    before - items.len()
+}
+
 fn uploaded_offset(partition: &Partition) -> Option<Offset> {
     partition.leader()?.uploaded_offset()
 }
 
-async fn snapshot(log: &Log) -> LogState {
+async fn log_state(log: &Log) -> LogState {
     LogState {
         end: log.log_end_offset(),
         start: log.log_start_offset(),
         epochs: log.with_epochs(|epochs| epochs.entries().iter().map(|entry| (entry.epoch, entry.start)).collect()),
         // This field comes last, because the log can change while it is encoded.
         producers: log.producer_snapshot().await.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn large_state_displaces_no_smaller_ones() {
+        for (bytes_max, expected) in [(9, ""), (59, "cd"), (60, "cdb"), (149, "cdb"), (150, "cdba")] {
+            let mut items = vec![(90, 'a'), (30, 'b'), (10, 'c'), (20, 'd')];
+            let omitted = retain_smallest(&mut items, bytes_max);
+            assert_eq!(items.iter().map(|(_, name)| *name).collect::<String>(), expected);
+            assert_eq!(omitted, 4 - expected.len());
+        }
+    }
+
+    #[test]
+    fn state_is_reported_only_once_its_records_are_uploaded() {
+        let state =
+            |end| LogState { end: Offset::new(end), start: Offset::ZERO, epochs: Vec::new(), producers: Bytes::new() };
+        let mut tracker = CheckpointTracker { generation: 1, last_end: None, candidate: None };
+        for (current, uploaded, expected, last_end) in [
+            (Some(10), 10, Some(10), 10),
+            (Some(20), 10, None, 10),
+            (Some(30), 25, Some(20), 20),
+            // The current state is omitted. The log still counts as changed, so the next checkpoint tries again.
+            (None, 25, None, 20),
+            (Some(40), 25, None, 20),
+            (None, 50, Some(40), 40),
+        ] {
+            assert_eq!(tracker.next_state(current.map(state), Offset::new(uploaded)), expected.map(state));
+            assert_eq!(tracker.last_end, Some(Offset::new(last_end)));
+        }
     }
 }
