@@ -284,6 +284,11 @@ impl FollowerState {
         self.leader_high_watermark = self.leader_high_watermark.min(end);
         self.reported_high_watermark = None;
         self.fallback_until = None;
+        self.clear_buffer();
+    }
+
+    /// Drops the slices that have arrived out of order.
+    pub fn clear_buffer(&mut self) {
         self.buffered.clear();
         self.buffered_bytes = 0;
     }

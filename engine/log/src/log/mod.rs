@@ -762,15 +762,19 @@ impl Log {
         self.0.producers.borrow_mut().last_expiration_offset = end.min(self.log_end_offset());
     }
 
+    /// Returns whether a batch comes from a client that the log does not know yet. Markers and the other batches of
+    /// coordinators have no sequence numbers.
+    pub fn is_new_producer(&self, producer: BatchProducer) -> bool {
+        producer.base_sequence.is_some() && self.with_producers(|producers| producers.producer(producer.id).is_none())
+    }
+
     /// Returns whether a leader may append a client's batch of this producer, and records it if not. It may not if the
     /// log does not know the producer yet and the broker's memory for producer state is exhausted, or the log has
     /// [`PRODUCERS_PER_LOG_MAX`] producers.
     pub fn admit_producer(&self, producer: BatchProducer) -> bool {
         let memory = &self.0.resources.producer_memory;
-        // Markers and the other batches of coordinators have no sequence numbers.
-        let is_rejected = (memory.is_exhausted() || self.producer_ids() >= PRODUCERS_PER_LOG_MAX)
-            && producer.base_sequence.is_some()
-            && self.with_producers(|producers| producers.producer(producer.id).is_none());
+        let is_full = memory.is_exhausted() || self.producer_ids() >= PRODUCERS_PER_LOG_MAX;
+        let is_rejected = is_full && self.is_new_producer(producer);
         if is_rejected {
             memory.record_rejection(self.topic(), self.producer_ids());
         }

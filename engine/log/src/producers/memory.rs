@@ -2,8 +2,8 @@
 //!
 //! A log that has forgotten a producer appends that producer's retry again, so only expiration removes one. The state
 //! has memory of its own, and beyond that borrows up to half of the log tails and the read cache. Once that is used
-//! too, leaders reject new producers. Nothing else is ever rejected, so the state can exceed its limit. See
-//! docs/design/write-path.md.
+//! too, leaders reject new producers. Followers hold what other brokers have admitted, so they may exceed that limit
+//! by half before they pause. See docs/design/write-path.md.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sakia_io::{LogRateLimiter, now};
 use sakia_metrics::LimitGauge;
+use sakia_protocol::ids::PartitionIndex;
 use tracing::warn;
 
 use crate::limits::PRODUCERS_PER_LOG_MAX;
@@ -19,6 +20,14 @@ use crate::limits::PRODUCERS_PER_LOG_MAX;
 /// The largest part of the caches that the state borrows. The rest of the tails must exceed the upload queue, whose
 /// leases would otherwise block appends during an outage of the bucket.
 const BORROWED_PERCENT_MAX: usize = 50;
+
+/// The part of the limit at which followers pause instead of adding producers. Leaders stop admitting producers much
+/// earlier, so only a broker with far more state than its peers gets here.
+const FOLLOWER_PAUSE_PERCENT: usize = 150;
+
+/// The part of the limit below which they resume. Without the distance, they would rejoin the ISR after every
+/// expiration check only to leave it again, which delays `acks=all` producers each time.
+const FOLLOWER_RESUME_PERCENT: usize = 125;
 
 /// The memory for the producer state of all shards. It is shared because partitions differ in their numbers of
 /// producers. Shards write to it only when their state allocates or frees memory.
@@ -46,18 +55,28 @@ impl ProducerBudget {
     fn limit(&self) -> usize {
         self.own_bytes + self.cache_bytes * BORROWED_PERCENT_MAX / 100
     }
+
+    fn has_reached(&self, percent_of_limit: usize) -> bool {
+        self.in_use() >= self.limit().saturating_mul(percent_of_limit) / 100
+    }
 }
 
 /// One shard's use of the budget.
 pub struct ProducerMemory {
     budget: Arc<ProducerBudget>,
     in_use: Cell<usize>,
-    log_limiter: LogRateLimiter,
+    rejection_log: LogRateLimiter,
+    pause_log: LogRateLimiter,
 }
 
 impl ProducerMemory {
     pub fn new(budget: Arc<ProducerBudget>) -> Rc<Self> {
-        Rc::new(Self { budget, in_use: Cell::new(0), log_limiter: LogRateLimiter::default() })
+        Rc::new(Self {
+            budget,
+            in_use: Cell::new(0),
+            rejection_log: LogRateLimiter::default(),
+            pause_log: LogRateLimiter::default(),
+        })
     }
 
     pub fn unlimited() -> Rc<Self> {
@@ -80,13 +99,37 @@ impl ProducerMemory {
         (borrowed * 100).div_ceil(self.budget.cache_bytes.max(1)).min(BORROWED_PERCENT_MAX)
     }
 
+    /// Returns whether followers must not add producers.
+    pub fn should_pause_followers(&self) -> bool {
+        self.budget.has_reached(FOLLOWER_PAUSE_PERCENT)
+    }
+
+    pub fn should_resume_followers(&self) -> bool {
+        !self.budget.has_reached(FOLLOWER_RESUME_PERCENT)
+    }
+
+    pub fn record_pause(&self, topic: &str, partition: PartitionIndex) {
+        self.budget.gauge.record_reached();
+        if let Some(paused) = self.pause_log.record(1, now().as_duration()) {
+            warn!(
+                topic,
+                %partition,
+                paused,
+                in_use_bytes = self.budget.in_use(),
+                limit_bytes = self.budget.limit(),
+                "pausing replication until producers expire, because the memory for producer state is exhausted. \
+                 Raise memory.budget.bytes, move replicas to other brokers, or lower producer.id.expiration.ms"
+            );
+        }
+    }
+
     pub(crate) fn is_exhausted(&self) -> bool {
         self.budget.in_use() >= self.budget.limit()
     }
 
     pub(crate) fn record_rejection(&self, topic: &str, partition_producers: usize) {
         self.budget.gauge.record_reached();
-        if let Some(rejected) = self.log_limiter.record(1, now().as_duration()) {
+        if let Some(rejected) = self.rejection_log.record(1, now().as_duration()) {
             warn!(
                 topic,
                 partition_producers,
@@ -145,6 +188,12 @@ mod tests {
             share.resize(bytes);
             assert_eq!((busy.in_use(), idle.in_use()), (bytes, 0));
             assert_eq!((idle.borrowed_percent(), idle.is_exhausted()), (percent, is_exhausted));
+        }
+        for (bytes, should_pause, should_resume) in
+            [(749, false, true), (750, false, false), (899, false, false), (900, true, false)]
+        {
+            share.resize(bytes);
+            assert_eq!((idle.should_pause_followers(), idle.should_resume_followers()), (should_pause, should_resume));
         }
         drop(share);
         assert_eq!((busy.in_use(), busy.budget.in_use()), (0, 0));

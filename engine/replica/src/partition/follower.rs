@@ -49,6 +49,8 @@ pub(super) struct Follower {
     status: ReplicaStatus,
     /// Whether a fetch has failed since the leader last reported its offsets. `status` may then be out of date.
     is_cut_off: bool,
+    /// Whether fetching has stopped because the broker has no memory for the state of further producers.
+    is_paused: bool,
 }
 
 /// What the cluster metadata says about a follower.
@@ -126,6 +128,7 @@ impl Follower {
             read_replica: ReadReplicaLag::default(),
             status: ReplicaStatus::default(),
             is_cut_off: false,
+            is_paused: false,
         }
     }
 
@@ -204,6 +207,13 @@ impl Follower {
         if !is_current {
             return None;
         }
+        if self.is_paused {
+            return None;
+        }
+        if replica.context.producer_memory.should_pause_followers() && may_add_producers(&replica.log, &result.data) {
+            self.pause(replica);
+            return None;
+        }
         let truncation = match result.data {
             FetchedData::Watermarks { high_watermark, log_start_offset } => {
                 self.is_cut_off = false;
@@ -243,16 +253,40 @@ impl Follower {
                 None
             }
             FetchedData::LeaderUnavailable => {
-                self.is_cut_off = true;
-                // Consumers must not wait at a read replica for records that may never arrive.
-                if replica.context.is_read_replica() {
-                    self.state.on_leader_unreachable();
-                    replica.mark_fetches();
-                }
+                self.on_cut_off(replica);
                 None
             }
         };
         truncation.map(FollowerAction::Truncate)
+    }
+
+    fn on_cut_off(&mut self, replica: &LocalReplica) {
+        self.is_cut_off = true;
+        // Consumers must not wait at a read replica for records that may never arrive.
+        if replica.context.is_read_replica() {
+            self.state.on_leader_unreachable();
+            replica.mark_fetches();
+        }
+    }
+
+    /// Stops fetching, so that the replica leaves the ISR. The pause can last for hours, so it keeps no records in
+    /// memory, unlike a stalled append.
+    fn pause(&mut self, replica: &LocalReplica) {
+        replica.context.producer_memory.record_pause(&replica.topic, replica.key.partition);
+        self.is_paused = true;
+        self.discard_pending();
+        self.state.clear_buffer();
+        self.unfollow(replica, self.state.generation());
+        self.on_cut_off(replica);
+    }
+
+    /// Ends a pause if enough producers have expired.
+    pub(super) fn maybe_resume(&mut self, replica: &LocalReplica) {
+        if self.is_paused && replica.context.producer_memory.should_resume_followers() {
+            info!(topic = %replica.topic, partition = %replica.key.partition, "resuming replication");
+            self.is_paused = false;
+            self.restart_fetch_session(replica);
+        }
     }
 
     pub(super) fn on_written(&mut self, replica: &LocalReplica, written_offset: Offset) {
@@ -521,6 +555,9 @@ impl Follower {
 
     /// Sends the replica fetcher the state to use in its next fetch request.
     pub(super) fn update_fetcher(&self, replica: &LocalReplica) {
+        if self.is_paused {
+            return;
+        }
         let state = &self.state;
         if !self.is_current(replica) || !state.can_fetch() {
             // A truncation, or a write of records from an earlier leader, is in progress. It sends the update when
@@ -542,6 +579,23 @@ impl Follower {
             is_in_isr: self.status.is_in_isr,
         };
         replica.context.fetcher_updates.push(state.leader(), FetcherMessage::Follow(fetch_state));
+    }
+}
+
+/// Returns whether applying `data` may add producers to the state of `log`.
+fn may_add_producers(log: &Log, data: &FetchedData) -> bool {
+    match data {
+        FetchedData::Records(bytes) | FetchedData::Slice { bytes, .. } => {
+            headers(bytes).filter_map(|batch| batch.header.producer).any(|producer| log.is_new_producer(producer))
+        }
+        // A log that restarts after tiered storage takes a snapshot from there.
+        FetchedData::OutOfRange { log_start_offset, local_log_start_offset, tiered_end_offset, .. } => {
+            log_start_offset < local_log_start_offset || tiered_end_offset.is_some()
+        }
+        FetchedData::Watermarks { .. }
+        | FetchedData::Diverging { .. }
+        | FetchedData::DownloadFailed { .. }
+        | FetchedData::LeaderUnavailable => false,
     }
 }
 

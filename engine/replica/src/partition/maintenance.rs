@@ -35,6 +35,8 @@ impl Partition {
         }
         if let Some(mut follower) = self.follower_mut() {
             follower.retry_stalled_append(&self.replica);
+            // This needs no deadline, because producers expire less often than every partition is visited.
+            follower.maybe_resume(&self.replica);
         }
         self.with_leader(|leader, replica| leader.run_maintenance(replica, now.as_duration()));
         if let Some(wal) = wal.get() {

@@ -1,4 +1,5 @@
 //! No replica forgets a producer for lack of memory, and a leader rejects new ones only when all of it is used.
+//! A follower that has far more state than its memory is meant for pauses.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -141,6 +142,37 @@ fn follower_with_less_memory_than_its_leader_keeps_every_producer() {
         response.topics.remove(0).partitions.remove(0).active_producers
     });
     assert!(described.iter().map(|producer| producer.producer_id).eq(0..=10_000));
+}
+
+#[test]
+fn follower_far_above_its_limit_pauses_partitions_with_new_producers_until_others_expire() {
+    let expiration = [("producer.id.expiration.ms", "200000"), ("producer.id.expiration.check.interval.ms", "5000")];
+    let mut cluster = start(1, 2, &[1], &expiration);
+    let isr_sizes = |cluster: &Cluster| {
+        run(cluster, async |kafka| {
+            kafka.refresh(&[TOPIC]).await.expect("the brokers respond");
+            Vec::from_iter(kafka.topic(TOPIC).expect("the topic exists").partitions.iter().map(|it| it.isr.len()))
+        })
+    };
+    assert!(produce(&cluster, 1, 0..10, 2, 0).iter().all(Result::is_ok));
+    for first in (1000..21_000).step_by(1000) {
+        assert!(produce(&cluster, 1, first..first + 1000, 1, 0).iter().all(Result::is_ok));
+    }
+    let bytes = state_bytes(&cluster, 1);
+    let pause_bytes = SMALL_LIMIT_BYTES * 3 / 2;
+    assert!((pause_bytes..pause_bytes + 50_000).contains(&bytes), "{bytes} bytes");
+
+    run(&cluster, async |_| sleep(Duration::from_secs(150)).await);
+    let known = produce(&cluster, 1, 0..10, 2, 1);
+    let new = produce(&cluster, 1, 10..20, 1, 0);
+    assert!(known.iter().chain(&new).all(Result::is_ok));
+    assert_eq!(isr_sizes(&cluster), [1, 2], "only the partition with new producers pauses");
+
+    wait_for_partitions(&cluster, 1, 2);
+    cluster.stop_broker(0);
+    wait_for_partitions(&cluster, 2, 1);
+    assert_eq!(produce(&cluster, 2, 0..10, 2, 1), known);
+    assert_eq!(produce(&cluster, 2, 10..20, 1, 0), new);
 }
 
 #[test]
