@@ -184,7 +184,7 @@ impl Scenario {
     fn with_large_producer_state(mut self, random: &mut Random) -> Self {
         let topic = self.add_topic("wide", 24, 3, &[]);
         self.spec.configs.push(("memory.client.state.bytes", "1048576".to_owned()));
-        self.fleets = vec![idempotent_fleet(&[topic], random.within(150..200), 24, 2 * SECOND..5 * SECOND)];
+        self.fleets = vec![pipelined(idempotent_fleet(&[topic], random.within(150..200), 24, 2 * SECOND..5 * SECOND))];
         self
     }
 
@@ -202,7 +202,7 @@ impl Scenario {
         let topics = [self.add_topic("wide", random.within(10..20), *random.pick(&[2, 2, 3]), &configs)];
         self.fleets = vec![
             at_most_once_fleet(&topics, 9, 10 * MS..60 * MS, random),
-            idempotent_fleet(&topics, 30, 4, SECOND..3 * SECOND),
+            pipelined(idempotent_fleet(&topics, 30, 4, SECOND..3 * SECOND)),
         ];
         self
     }
@@ -244,11 +244,15 @@ fn idempotent_fleet(topics: &[String], producers: u64, width: usize, pause: Rang
     Fleet {
         topics: topics.to_vec(),
         producers: producers.into_usize(),
-        delivery: Delivery::Idempotent,
+        delivery: Delivery::Idempotent { in_flight: 1 },
         width,
         pause,
         value_bytes: 10..200,
     }
+}
+
+fn pipelined(fleet: Fleet) -> Fleet {
+    Fleet { delivery: Delivery::Idempotent { in_flight: 5 }, ..fleet }
 }
 
 fn at_most_once_fleet(topics: &[String], producers: usize, pause: Range<Duration>, random: &mut Random) -> Fleet {

@@ -45,7 +45,11 @@ pub struct Fleet {
 #[derive(Clone, Copy, Debug)]
 pub enum Delivery {
     /// A producer chooses other partitions in each round, and retries until all of its batches are acknowledged.
-    Idempotent,
+    /// It sends up to `in_flight` requests to each leader at once.
+    ///
+    /// More than one is safe only while the leader knows the producer. The first batch of a partition therefore goes
+    /// alone, and the topics must not delete records.
+    Idempotent { in_flight: usize },
     /// A producer keeps its partitions and never retries. Like librdkafka, it limits the requests in flight on each
     /// connection, and sends to a new leader as soon as it learns of it, without waiting for the old one.
     AtMostOnce { in_flight: usize },
@@ -108,6 +112,8 @@ struct Batch {
     value: Bytes,
     records: Bytes,
     created_at: Instant,
+    /// Whether an earlier batch of its idempotent producer and partition is in flight, and may thus fail.
+    is_pipelined: bool,
 }
 
 impl Producer {
@@ -116,25 +122,30 @@ impl Producer {
         sleep(random.duration(&(Duration::ZERO..self.fleet.pause.start))).await;
         self.refresh().await;
         match self.fleet.delivery {
-            Delivery::Idempotent => self.run_idempotent(random).await,
+            Delivery::Idempotent { in_flight } => self.run_idempotent(in_flight, random).await,
             Delivery::AtMostOnce { in_flight } => self.run_at_most_once(in_flight, random).await,
         }
     }
 
-    async fn run_idempotent(self: Rc<Self>, mut random: Random) {
+    async fn run_idempotent(self: Rc<Self>, in_flight: usize, mut random: Random) {
         let (id, epoch) = allocate_producer_id(&self.kafka).await;
         let mut written: BTreeMap<TopicPartition, u64> = BTreeMap::new();
         while self.should_continue() {
             let started_at = now();
             let mut pending = Vec::new();
+            // Only some rounds fill the window, because the time of a run grows with its batches.
+            let depth = if in_flight > 1 && random.ratio(1, 8) { in_flight } else { 1 };
             for tp in self.choose_partitions(&mut random) {
                 let count = written.entry(tp.clone()).or_default();
-                let base_sequence = Some(i32::try_from(*count).expect("a producer writes few records"));
-                let producer =
-                    BatchProducer { id: ProducerId::new(id), epoch: ProducerEpoch::new(epoch), base_sequence };
-                let builder = BatchBuilder::new(Compression::None).producer(producer);
-                pending.push(self.new_batch(&tp, *count, builder, &mut random));
-                *count += 1;
+                let batches = if *count == 0 { 1 } else { depth };
+                for _ in 0..batches {
+                    let base_sequence = Some(i32::try_from(*count).expect("a producer writes few records"));
+                    let producer =
+                        BatchProducer { id: ProducerId::new(id), epoch: ProducerEpoch::new(epoch), base_sequence };
+                    let builder = BatchBuilder::new(Compression::None).producer(producer);
+                    pending.push(self.new_batch(&tp, *count, builder, &mut random));
+                    *count += 1;
+                }
                 record_sent(&self.history, &tp, &self.name, Some(Acks::All), *count);
             }
             loop {
@@ -152,21 +163,26 @@ impl Producer {
         }
     }
 
-    /// Sends one request to each leader, and returns the batches that were not acknowledged.
+    /// Sends the first batch of each partition in one request to each leader, the second in another, and so on. Returns
+    /// the batches that were not acknowledged. Both lists are ordered by partition and number.
     async fn send_to_leaders(self: &Rc<Self>, batches: Vec<Batch>) -> Vec<Batch> {
         let mut failed = Vec::new();
-        let mut by_leader: BTreeMap<i32, Vec<(Uuid, Batch)>> = BTreeMap::new();
-        for batch in batches {
+        let mut requests: BTreeMap<(usize, i32), Vec<(Uuid, Batch)>> = BTreeMap::new();
+        let mut counts: BTreeMap<TopicPartition, usize> = BTreeMap::new();
+        for mut batch in batches {
+            let count = counts.entry(batch.tp.clone()).or_default();
+            batch.is_pipelined = *count > 0;
             match self.kafka.cached_partition(&batch.tp).and_then(|(id, view)| Some((id, view.leader?))) {
-                Some((id, leader)) => by_leader.entry(leader).or_default().push((id, batch)),
+                Some((id, leader)) => requests.entry((*count, leader)).or_default().push((id, batch)),
                 None => failed.push(batch),
             }
+            *count += 1;
         }
-        let send = |(leader, batches)| spawn(TaskPriority::Foreground, self.clone().send(leader, batches));
-        for request in Vec::from_iter(by_leader.into_iter().map(send)) {
+        let send = |((_, leader), batches)| spawn(TaskPriority::Foreground, self.clone().send(leader, batches));
+        for request in Vec::from_iter(requests.into_iter().map(send)) {
             failed.extend(request.await.into_iter().filter(|(_, offset)| offset.is_none()).map(|(batch, _)| batch));
         }
-        failed.sort_by(|one, other| one.tp.cmp(&other.tp));
+        failed.sort_by(|one, other| (&one.tp, one.number).cmp(&(&other.tp, other.number)));
         failed
     }
 
@@ -259,6 +275,7 @@ impl Producer {
                     (batch, Some(entry.base_offset))
                 }
                 code if super::producer::is_retriable_in_produce(code) => (batch, None),
+                ErrorCode::OutOfOrderSequenceNumber if batch.is_pipelined => (batch, None),
                 ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId => {
                     panic!("broker {to} rejected {name}:{number} of {tp:?}: an acknowledged batch was lost: {entry:?}")
                 }
@@ -271,7 +288,7 @@ impl Producer {
     fn new_batch(&self, tp: &TopicPartition, number: u64, builder: BatchBuilder, random: &mut Random) -> Batch {
         let value = random_value(&self.name, number, self.fleet.value_bytes.clone(), false, random);
         let records = encode(builder, std::slice::from_ref(&value));
-        Batch { tp: tp.clone(), number, value, records, created_at: now() }
+        Batch { tp: tp.clone(), number, value, records, created_at: now(), is_pipelined: false }
     }
 
     fn choose_partitions(&self, random: &mut Random) -> BTreeSet<TopicPartition> {
