@@ -110,8 +110,8 @@ struct CheckpointTracker {
 }
 
 impl CheckpointTracker {
-    /// Returns the newest state that qualifies. `current` is `None` if the log has not changed, or if its state does not
-    /// fit. The checkpoint then keeps the earlier state, from which a successor replays more records.
+    /// Returns the newest state that qualifies. `current` is `None` if the log has not changed, or if its state does
+    /// not fit. The checkpoint then keeps the earlier state, from which a successor replays more records.
     fn next_state(&mut self, current: Option<LogState>, durable_end: Offset) -> Option<LogState> {
         let is_durable = |state: &LogState| state.end <= durable_end;
         let previous = self.candidate.take().filter(is_durable);
