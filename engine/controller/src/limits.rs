@@ -3,6 +3,7 @@
 //! A command that would exceed a metadata limit is rejected when it is applied. These limits, and the configurable
 //! ones in [`ClusterLimit`], therefore bound the size of every broker's image.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use sakia_io::sleep;
@@ -77,6 +78,8 @@ pub const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each full multiple of this size adds a second to the timeout of a request. A large entry or a snapshot would
 /// otherwise be sent over a slow link again and again.
 pub const PEER_BYTES_PER_SECOND_MIN: usize = 128 << 10;
+/// The default range of the Raft election timeout. Its end is also the duration of the leader's lease.
+pub const ELECTION_TIMEOUT: Range<Duration> = Duration::from_millis(300)..Duration::from_millis(600);
 /// The minimum interval between warnings about the same peer.
 pub const PEER_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a stopping controller waits for its Raft leadership transfer to complete.

@@ -15,7 +15,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 use crate::error::CommandError;
-use crate::limits::{ENTRIES_PER_SNAPSHOT, RETAINED_ENTRIES};
+use crate::limits::{ELECTION_TIMEOUT, ENTRIES_PER_SNAPSHOT, RETAINED_ENTRIES};
 use crate::quorum::member::Endpoint;
 use crate::store::OpenLogError;
 
@@ -91,7 +91,7 @@ impl ControllerConfig {
             founding_delay: Duration::ZERO,
             dir,
             cluster_id: None,
-            election_timeout: Duration::from_millis(300)..Duration::from_millis(600),
+            election_timeout: ELECTION_TIMEOUT,
             heartbeat_interval: Duration::from_millis(100),
             session_timeout: Duration::from_secs(9),
             propose_timeout: Duration::from_secs(5),

@@ -14,6 +14,7 @@ use openraft::async_runtime as rt;
 use sakia_io::{Instant, Task, TaskPriority};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::limits::ELECTION_TIMEOUT;
 use crate::watch;
 
 /// The openraft runtime that runs on the current shard.
@@ -155,6 +156,9 @@ impl rt::AsyncRuntime for ShardRuntime {
     }
 
     fn timeout<R, F: Future<Output = R>>(duration: Duration, future: F) -> Deadline<F> {
+        // openraft discards the response to a heartbeat after one heartbeat interval. With a longer round trip, the
+        // leader would never hold its lease. A late response is safe, because the lease counts from the request.
+        let duration = duration.max(ELECTION_TIMEOUT.end);
         Deadline { future: Box::pin(future), sleep: Box::pin(sakia_io::sleep(duration)) }
     }
 

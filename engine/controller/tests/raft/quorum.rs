@@ -350,6 +350,20 @@ fn lagging_controller_receives_snapshot() {
     quorum.finish();
 }
 
+#[test]
+fn idle_leader_stays_active_if_a_round_trip_exceeds_the_heartbeat_interval() {
+    let quorum = Quorum::started(7);
+    // The transport connects for each message, which therefore takes four times this latency.
+    let latency = Duration::from_millis(45)..Duration::from_millis(46);
+    for (one, other) in [(3, 4), (3, 5), (4, 5)] {
+        quorum.world.network().delay(&quorum.machines[&one], &quorum.machines[&other], latency.clone());
+    }
+    quorum.progress(3, 30 * SECOND);
+    quorum.history.is_over.set(true);
+    let is_inactive = |_: &World| quorum.history.active.borrow().is_empty();
+    assert!(quorum.world.run_until(10 * SECOND, is_inactive).is_err(), "the leader has lost its lease");
+}
+
 /// Loses a request and a response in every three snapshot chunks.
 #[derive(Default)]
 struct LossyPeers {
