@@ -7,8 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Backoff, LogRateLimiter, now, sleep, timeout};
-use sakia_remote::StoreError;
+use sakia_io::{Backoff, LogRateLimiter, now, sleep};
 use sakia_remote::key::KeySpace;
 use sakia_store::label::{LabelError, create_or_verify};
 use tracing::error;
@@ -26,9 +25,6 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// The longest such delay. It keeps starting brokers from prolonging an overload, and bounds the time that they need to
 /// notice a recovered bucket.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
-
-/// The timeout for creating or verifying the label of a bucket.
-const LABEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval at which the selection looks whether the ownership of a bucket has been verified.
 const OWNERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -76,6 +72,5 @@ fn in_write_order(context: &CombinerContext) -> impl Iterator<Item = &Rc<Bucket>
 
 /// Creates or verifies the label, which also shows that the bucket is writable.
 pub(crate) async fn check_label(bucket: &Bucket, space: &KeySpace) -> Result<(), LabelError> {
-    let timed_out = |_| Err(LabelError::Store(StoreError::timeout(LABEL_TIMEOUT)));
-    timeout(LABEL_TIMEOUT, create_or_verify(&*bucket.probe_store, space, bucket.index)).await.unwrap_or_else(timed_out)
+    create_or_verify(&*bucket.probe_store, space, bucket.index).await
 }

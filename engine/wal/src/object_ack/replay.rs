@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::PUTS_IN_FLIGHT_MAX;
 use sakia_io::sync::join::join_all;
-use sakia_io::{Backoff, Instant, TaskPriority, blocking, now, sleep, spawn, timeout, with_jitter};
+use sakia_io::{Backoff, Instant, TaskPriority, blocking, now, sleep, spawn, with_jitter};
 use sakia_metadata::image::WalEpoch;
 use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
@@ -45,8 +45,7 @@ use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
 use crate::messages::{MissingDataPolicy, ReplayRange, ReplayRequest};
 use crate::recovery::reader::{
-    ATTEMPT_TIMEOUT, CONCURRENT_OBJECT_READS, RETRY_BACKOFF, RETRY_BACKOFF_MAX, ReadExtent, download, find_slices,
-    with_retries,
+    CONCURRENT_OBJECT_READS, RETRY_BACKOFF, RETRY_BACKOFF_MAX, ReadExtent, download, find_slices, with_retries,
 };
 use crate::recovery::window::OrderedTasks;
 use crate::recovery::{BATCH_DELAY, MissingData, WalReadError, handle_missing};
@@ -619,8 +618,7 @@ async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalRea
     let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
     loop {
         let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
-        let timed_out = |_| Err(StoreError::timeout(ATTEMPT_TIMEOUT));
-        let error = match timeout(ATTEMPT_TIMEOUT, store.put(put)).await.unwrap_or_else(timed_out) {
+        let error = match store.put(put).await {
             Ok(()) => return Ok(Occupant::Seal),
             Err(StoreError::AlreadyExists) => match with_retries(deadline, || store.get(&key, 0..SEAL_LENGTH)).await {
                 Ok(bytes) if is_seal(&bytes) => return Ok(Occupant::Seal),

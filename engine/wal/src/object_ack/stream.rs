@@ -23,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::WalConfig;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn, timeout};
+use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::cost::SequencedWalUsage;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
@@ -43,7 +43,6 @@ use crate::combiner::object_writer::{ObjectWriter, freeze};
 use crate::combiner::plain_stream::PlainStream;
 use crate::combiner::slots::StreamKind;
 use crate::messages::{CheckpointLogStates, UploadBatch, WalMetadataRecord, WalObjectEvent};
-use crate::recovery::reader::ATTEMPT_TIMEOUT;
 
 /// The maximum total size of the log states in one checkpoint. Partitions that do not fit are omitted, and a new leader
 /// without a local log must then download all of the partition's records before it serves requests. A producer takes at
@@ -304,11 +303,11 @@ impl SequencedStream {
     async fn write_first_checkpoint(self: Rc<Self>, location: StreamLocation) {
         let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
         loop {
-            let result = timeout(ATTEMPT_TIMEOUT, location.put_checkpoint(0, encode(&Checkpoint::default()))).await;
+            let result = location.put_checkpoint(0, encode(&Checkpoint::default())).await;
             if !self.is_writing_to(&location) {
                 return;
             }
-            match result.unwrap_or_else(|_| Err(StoreError::timeout(ATTEMPT_TIMEOUT))) {
+            match result {
                 Ok(()) => break,
                 Err(error) => location.bucket.handle.report_failure(&error),
             }

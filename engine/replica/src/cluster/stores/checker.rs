@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{TaskPriority, now, sleep, spawn, timeout};
+use sakia_io::{TaskPriority, now, sleep, spawn};
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_claim::StoreClaim;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
@@ -31,9 +31,6 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The poll interval while the broker waits for metadata, which delays its first upload.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The timeout of one request. It bounds the time to notice that a store which hung has recovered.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The number of attempts of a request that fails quickly, and the delay between them.
 const ATTEMPTS: u32 = 3;
@@ -204,7 +201,7 @@ async fn request<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> 
     let mut attempts = 0;
     loop {
         attempts += 1;
-        match timeout(REQUEST_TIMEOUT, send()).await.unwrap_or_else(|_| Err(StoreError::timeout(REQUEST_TIMEOUT))) {
+        match send().await {
             Err(
                 StoreError::Transient { .. }
                 | StoreError::Unknown { timed_out: false, .. }
