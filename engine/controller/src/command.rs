@@ -383,7 +383,7 @@ pub struct NewWalEpoch {
     /// The sequence number of the next object in the stream.
     pub first_object: u64,
     /// The first offset, which is the end of the previous WAL epoch, or the log end offset if the leader has been
-    /// appending without one.
+    /// appending without one. For a WAL epoch that is already open, a lower value replaces the recorded one.
     pub start: Offset,
     pub log_start: Offset,
     /// Records below this offset are in tiered storage or no longer readable, so WAL epochs that end at or below it are

@@ -63,7 +63,7 @@ pub struct RemoteWal {
 
 #[derive(Default)]
 pub(crate) struct PartitionWalState {
-    /// Whether a task is opening a WAL epoch in the middle of a leadership.
+    /// Whether a task is opening a WAL epoch in the middle of a leadership, or lowering its start.
     pub(crate) is_opening_epoch: Cell<bool>,
     /// Whether a WAL epoch has been requested and its requester has not seen it in the metadata image yet.
     pub(crate) is_epoch_pending: Cell<bool>,

@@ -79,9 +79,10 @@ fn open_one(image: &Image, command: &OpenWalEpoch, new: &NewWalEpoch) -> Result<
         return invalid("the topic uses remote.wal.ack=replica");
     }
     if before.current_wal_epoch().is_some() {
-        // The leader is retrying after a lost response, or reporting that less of the WAL is needed. The WAL epoch that
-        // is already open stays as it is.
+        // The leader is retrying after a lost response, reporting that less of the WAL is needed, or reporting that it
+        // has uploaded lost records again.
         let mut partition = before.clone();
+        lower_last_start(&mut partition.wal_epochs, new.start);
         partition.log_start = before.log_start.max(new.log_start);
         prune_wal_epochs(&mut partition.wal_epochs, new);
         let has_changed = partition != *before;
@@ -119,14 +120,24 @@ fn open_one(image: &Image, command: &OpenWalEpoch, new: &NewWalEpoch) -> Result<
     Ok(Some(partition_changed(new.key, partition)))
 }
 
+/// Lowers the start of the last WAL epoch to `start`, so that it replaces the earlier ones from there on (R17). It never
+/// starts below the oldest one, which a delayed request might ask for.
+fn lower_last_start(wal_epochs: &mut Vec<WalEpoch>, start: Offset) {
+    let start = start.max(wal_epochs[0].start);
+    if let Some(last) = wal_epochs.pop_if(|last| start < last.start) {
+        truncate_wal_epochs(wal_epochs, start);
+        wal_epochs.push(WalEpoch { start, ..last });
+    }
+}
+
 /// Removes the WAL epochs whose records are all below the log start offset or in tiered storage.
 fn prune_wal_epochs(wal_epochs: &mut Vec<WalEpoch>, new: &NewWalEpoch) {
     let needed = wal_epochs.iter().skip(1).position(|next| next.start > new.tiered_end_offset.max(new.log_start));
     wal_epochs.drain(..needed.unwrap_or(wal_epochs.len() - 1));
 }
 
-/// Truncates the WAL epochs at `end`, where an uncleanly elected leader resumes because later records are missing from
-/// the object store.
+/// Truncates the WAL epochs at `end`, where the next one starts because later records are missing from the object
+/// store.
 fn truncate_wal_epochs(wal_epochs: &mut Vec<WalEpoch>, end: Offset) {
     wal_epochs.retain(|wal_epoch| wal_epoch.start < end);
     if let Some(last) = wal_epochs.last_mut() {

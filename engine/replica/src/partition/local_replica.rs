@@ -49,6 +49,8 @@ pub struct LocalReplica {
     pub(super) checkpointed_log_start: Cell<Option<Offset>>,
     /// Whether the checkpoint files describe an earlier log in this directory. The replica takes no role meanwhile.
     pub(crate) has_stale_checkpoint: Cell<bool>,
+    /// The offset from which the bucket has lost records of this log, and the leader epoch whose recovery found that.
+    pub(super) lost_wal_records: Cell<Option<(LeaderEpoch, Offset)>>,
     /// Grows with every append and read. The balancer derives the partition's load from its rate of growth.
     pub(crate) work: Cell<u64>,
     pub(super) metrics: TopicMetrics,
@@ -82,6 +84,7 @@ impl LocalReplica {
             maintenance: MaintenanceEntry::new(context.maintenance.clone(), key),
             checkpointed_log_start: Cell::new(None),
             has_stale_checkpoint: Cell::new(false),
+            lost_wal_records: Cell::new(None),
             work: Cell::new(0),
             throughput: ThroughputMeter::default(),
             context,

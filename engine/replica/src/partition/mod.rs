@@ -315,6 +315,11 @@ impl Partition {
         self.role_mut().enter(Role::Recovering);
     }
 
+    /// Makes the leader of `leader_epoch` upload the records from `lost_from` on again, if there are any (R17).
+    pub fn set_lost_wal_records(&self, leader_epoch: LeaderEpoch, lost_from: Option<Offset>) {
+        self.replica.lost_wal_records.set(lost_from.map(|from| (leader_epoch, from)));
+    }
+
     /// Allows the partition to take a role again.
     pub fn end_recovery(&self) {
         self.role_mut().end_recovery();

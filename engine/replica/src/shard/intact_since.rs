@@ -1,8 +1,14 @@
-//! The file that records since which broker epoch a log directory has kept all completed writes (R3).
+//! The file `intact-since`, which names the broker epoch since which a log directory has lost no writes (R3).
 //!
-//! The clean shutdown marker and the mount mark describe only the previous process. This file lasts across a series of
-//! such restarts, and is removed by the first process after one that may have lost writes. It has the broker epoch in
-//! decimal and a newline. Without a valid file, nothing is assumed.
+//! Writes are not synced, so a power loss can remove the end of a log without a trace. At startup, a broker knows that
+//! this has not happened to the previous process if that shut down cleanly, or if the file system has stayed mounted.
+//! This file carries that knowledge across any number of restarts. A broker removes it at a start that may follow a
+//! loss, and writes its own broker epoch after registering if there is no file.
+//!
+//! A returning leader in object mode compares that epoch with the one in which it last led a partition. If the file is
+//! at least as old, the log has every acknowledged record, even one whose WAL object is corrupt (R17).
+//!
+//! The file holds the broker epoch in decimal and a newline. A missing or invalid file means that writes may be lost.
 
 use std::io;
 use std::path::Path;

@@ -264,9 +264,9 @@ fn follower_that_has_downloaded_an_object_does_not_need_it_again() {
     }
 }
 
-/// The stand-in cannot recover the partitions, and yields them to the broker that returns.
+/// The stand-in cannot recover the partitions, and yields them to the broker that returns. Afterwards it can.
 #[test]
-fn returning_leader_does_not_need_an_object_that_it_has_written() {
+fn returning_leader_uploads_the_records_of_a_corrupt_object_again() {
     let (mut cluster, ends) = start_with_corrupt_newest_object(2, &[1]);
     let tp = ("orders".to_owned(), 0);
     cluster.crash_broker(0, Crash::Kill);
@@ -275,9 +275,28 @@ fn returning_leader_does_not_need_an_object_that_it_has_written() {
     for (tp, end) in &ends {
         assert_eq!(wait_for_high_watermark(&cluster, tp, MINUTE), Some(*end), "{tp:?}");
     }
+    let written = checks::read_replica_log(&cluster.brokers[0], &tp).expect("replica should have a log").values;
     cluster.lose_disk(0);
-    let end = wait_for_high_watermark(&cluster, &tp, Duration::from_secs(20));
-    assert!(end.is_none_or(|end| end == ends[&tp]), "the stand-in has dropped the records of the object: {end:?}");
+    for (tp, end) in &ends {
+        assert_eq!(wait_for_high_watermark(&cluster, tp, MINUTE), Some(*end), "{tp:?}");
+    }
+    let restored = checks::read_replica_log(&cluster.brokers[1], &tp).expect("replica should have a log").values;
+    assert!(restored == written, "only {} of {} records were restored", restored.len(), written.len());
+}
+
+#[test]
+fn leader_that_fails_before_it_has_uploaded_lost_records_again_does_not_lose_them() {
+    let (mut cluster, ends) = start_with_corrupt_newest_object(2, &[1]);
+    let tp = ("orders".to_owned(), 0);
+    cluster.crash_broker(0, Crash::Kill);
+    cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::from_millis(500));
+    cluster.start_broker(0);
+    assert_eq!(checks::high_watermarks(&cluster, std::slice::from_ref(&tp))[&tp], ends[&tp]);
+    cluster.crash_broker(0, Crash::Kill);
+    cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
+    assert_eq!(wait_for_high_watermark(&cluster, &tp, Duration::from_secs(10)), None, "the stand-in must wait");
+    cluster.start_broker(0);
+    assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), Some(ends[&tp]));
 }
 
 /// Only the corrupt object could show whether the log has lost acknowledged records.

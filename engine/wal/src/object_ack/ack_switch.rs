@@ -2,14 +2,16 @@
 //!
 //! Each maintenance visit takes at most one step: it opens a WAL epoch, or it proposes the switch to the controller.
 //! In between, the leader uploads its log and changes what acks=all waits for (see `partition::leader::object_ack`).
+//! The same visit lowers the start of a WAL epoch once the leader has uploaded lost records again (R17).
 
 use std::rc::Rc;
 
 use sakia_metadata::image::WalAck;
 use sakia_replica::partition::Partition;
+use sakia_replica::partition::leader::object_ack::WalEpochProgress;
 use sakia_replication::AckSwitch;
 
-use super::recovery::open_epoch_while_leading;
+use super::recovery::{lower_epoch_start, open_epoch_while_leading};
 use crate::RemoteWal;
 
 pub(crate) fn take_next_step(wal: Rc<RemoteWal>, partition: &Rc<Partition>) {
@@ -24,8 +26,8 @@ pub(crate) fn take_next_step(wal: Rc<RemoteWal>, partition: &Rc<Partition>) {
         // If a WAL epoch were closed before its requester saw it, the requester would wait for it forever.
         return;
     }
-    let epoch_start = wal.replicas.with_image(|image| Some(image.partition(&key)?.current_wal_epoch()?.start));
-    let Some(epoch_start) = epoch_start else {
+    let current = wal.replicas.with_image(|image| image.partition(&key)?.current_wal_epoch().copied());
+    let Some(current) = current else {
         if to == WalAck::Object
             && progress.is_none()
             && let Some(record) = wal.replicas.with_image(|image| image.partition(&key).cloned())
@@ -35,11 +37,16 @@ pub(crate) fn take_next_step(wal: Rc<RemoteWal>, partition: &Rc<Partition>) {
         }
         return;
     };
-    let log_start = progress.map_or(epoch_start, |progress| progress.start_offset);
+    if let Some(start) = progress.and_then(WalEpochProgress::unrecorded_start)
+        && partition.is_leader_in(current.leader_epoch)
+    {
+        return lower_epoch_start(wal, partition, current, start);
+    }
+    let log_start = progress.map_or(current.start, |progress| progress.start_offset);
     if to == WalAck::Object && log_start > partition.remote_log().first_untiered_offset() {
         // The WAL epoch skipped records that were in tiered storage, and tiering has been disabled since.
         return;
     }
     let switch = AckSwitch { to, log_start };
-    partition.with_leader(|leader, replica| leader.maybe_propose_ack_switch(replica, switch, epoch_start));
+    partition.with_leader(|leader, replica| leader.maybe_propose_ack_switch(replica, switch, current.start));
 }

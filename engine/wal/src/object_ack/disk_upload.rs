@@ -34,8 +34,11 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
         let wal_epoch = || partition.leader()?.wal_epoch();
         let mut space = QueueSpace::Available;
         while space == QueueSpace::Available && partition.generation() == generation {
-            let Some(next) = wal_epoch().and_then(|epoch| epoch.next_cold_offset(log)) else { break };
-            let from = next.max(log.local_log_start_offset());
+            let Some(epoch) = wal_epoch() else { break };
+            let Some(next) = epoch.next_cold_offset(log) else { break };
+            // Nothing relies on the records below the recorded start, so they are skipped if they have been compacted.
+            let compacted_end = log.compacted_end().min(epoch.recorded_start);
+            let from = next.max(log.local_log_start_offset()).max(compacted_end);
             if state.gap_read.get() == Some((generation, from)) {
                 space = read_failed(&state, &partition, &GAP_ERROR);
                 break;

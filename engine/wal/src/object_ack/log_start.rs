@@ -7,15 +7,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_controller::command::NewWalEpoch;
 use sakia_io::{TaskPriority, sleep, spawn};
-use sakia_metadata::image::{PartitionImage, WalEpoch};
+use sakia_metadata::image::PartitionImage;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_replica::cluster::messages::WalStreamPosition;
 use sakia_replica::partition::Partition;
 
-use super::recovery::request_epoch;
+use super::recovery::update_epoch;
 use crate::RemoteWal;
 
 /// How often a commit checks whether a requested WAL epoch has appeared in the metadata image.
@@ -41,10 +39,7 @@ pub(crate) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Partition>) -> Resu
         return Ok(());
     }
     let Some(&current) = record.current_wal_epoch() else { return Ok(()) };
-    let WalEpoch { bucket, stream_epoch, incarnation, first_object, leader_epoch, start, .. } = current;
-    let position = WalStreamPosition { bucket, stream_epoch, incarnation, first_object };
-    let epoch = NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset };
-    match request_epoch(&wal, position, epoch).await {
+    match update_epoch(&wal, key, current, log_start, tiered_end_offset).await {
         ErrorCode::None => Ok(()),
         _ => Err(ErrorCode::RequestTimedOut),
     }

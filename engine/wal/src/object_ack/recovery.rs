@@ -8,6 +8,10 @@
 //! When the WAL is the only record of what was acknowledged, no produced batch is appended before the WAL epoch is in
 //! the metadata. Recovery never skips records that the WAL should hold, unless the election was unclean. In that case
 //! the log is truncated at the first missing record, so it never has a gap.
+//!
+//! A leader may have the last records of the previous WAL epoch although the bucket has lost them. Its own WAL epoch
+//! then starts above those records, so that a successor notices that they are missing. The leader uploads them again,
+//! and only afterwards lowers the start of its WAL epoch to include them.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,7 +24,7 @@ use sakia_log::{AtLeastOne, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
-use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::object_ack::epoch_scan::WalEpochScanResult;
 use sakia_remote::wal::scan::LocatedSlice;
@@ -103,6 +107,21 @@ pub(super) fn open_epoch_while_leading(wal: Rc<RemoteWal>, partition: Rc<Partiti
     .detach();
 }
 
+/// Lowers the start of the open WAL epoch to `start`, from where the leader has uploaded lost records again.
+pub(super) fn lower_epoch_start(wal: Rc<RemoteWal>, partition: &Partition, current: WalEpoch, start: Offset) {
+    let state = wal.state_or_default(partition);
+    if state.is_opening_epoch.replace(true) {
+        return;
+    }
+    let key = partition.key();
+    spawn(TaskPriority::Background, async move {
+        // The leader's next maintenance visit repeats a request that has failed.
+        update_epoch(&wal, key, WalEpoch { start, ..current }, Offset::ZERO, Offset::ZERO).await;
+        state.is_opening_epoch.set(false);
+    })
+    .detach();
+}
+
 /// Returns whether the leadership that `record` describes must open a WAL epoch before it accepts writes.
 pub(crate) fn is_needed(record: &PartitionImage) -> bool {
     record.wal_ack == WalAck::Object && record.current_wal_epoch().is_none()
@@ -142,8 +161,21 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
     .detach();
 }
 
-/// Asks the controller to open a WAL epoch. For an epoch that is already open, only the log start offset advances.
-pub(super) async fn request_epoch(wal: &RemoteWal, position: WalStreamPosition, epoch: NewWalEpoch) -> ErrorCode {
+/// Updates the open WAL epoch in the metadata. Its start can only decrease, and the log start offset only increase.
+pub(super) async fn update_epoch(
+    wal: &RemoteWal,
+    key: TopicIdPartition,
+    WalEpoch { bucket, stream_epoch, incarnation, first_object, leader_epoch, start, .. }: WalEpoch,
+    log_start: Offset,
+    tiered_end_offset: Offset,
+) -> ErrorCode {
+    let position = WalStreamPosition { bucket, stream_epoch, incarnation, first_object };
+    let epoch = NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset };
+    request_epoch(wal, position, epoch).await
+}
+
+/// Asks the controller to open a WAL epoch, or to update it if it is already open.
+async fn request_epoch(wal: &RemoteWal, position: WalStreamPosition, epoch: NewWalEpoch) -> ErrorCode {
     let request = |reply| ControlMessage::OpenWalEpoch { position, wal_epoch: epoch, reply };
     wal.replicas.control.request(request).await.unwrap_or(ErrorCode::NetworkException)
 }
@@ -379,6 +411,7 @@ impl EpochOpener<'_> {
                     continue;
                 }
             }
+            self.partition.set_lost_wal_records(self.record.leader_epoch, found.lost_from);
             marks.extend(found.resume_points);
             log_start = found.slices.iter().map(|slice| slice.header.log_start).fold(log_start, Offset::max);
             let (matched, lost) = self.apply_slices(found.slices, at).await?;

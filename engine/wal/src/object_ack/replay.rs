@@ -127,13 +127,15 @@ struct EpochReplay {
     /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
     resume_at: Option<ObjectKey>,
     scan: WalEpochScan,
-    /// Whether neither a newer slice nor the checkpoint has shown yet where the WAL epoch ends.
+    /// Whether the end offset of the WAL epoch is still unknown. The scan runs from newest to oldest, so it learns the
+    /// end from the first slice of the partition that it finds, or else from the checkpoint.
     is_end_unknown: bool,
     /// The end offset of the local log, if that has all acknowledged records.
     complete_log_end: Option<Offset>,
     /// The newest lost object that the scan has reached.
     lost: Option<MissingData>,
-    /// Whether the end was unknown then, so that the object may have held the last acknowledged records.
+    /// Whether the scan reached a missing or corrupt object before it knew the end offset of the WAL epoch. That object
+    /// may have held the partition's last acknowledged records. No gap would reveal them, because no slice follows.
     is_end_lost: bool,
 }
 
@@ -144,8 +146,11 @@ impl EpochReplay {
         let mut is_incomplete = result.gap.is_some() || result.first_available.is_some();
         if self.is_end_lost {
             match self.complete_log_end {
-                // An earlier end would hide the lost records from a later leader that does not have them.
-                Some(end) => result.end = result.end.max(end),
+                Some(end) if end > result.end => {
+                    result.lost_from = Some(result.end);
+                    result.end = end;
+                }
+                Some(_) => {}
                 None => is_incomplete = true,
             }
         }
@@ -726,6 +731,7 @@ fn merge_epochs(epochs: BTreeMap<usize, WalEpochScanResult>, from: Offset) -> Wa
             merged.gap = epoch.gap;
         }
         merged.end = epoch.end;
+        merged.lost_from = epoch.lost_from;
     }
     merged
 }

@@ -63,6 +63,8 @@ pub struct WalEpochScanResult {
     pub resume_points: Vec<LocatedSlice>,
     /// The first range of missing offsets, if any.
     pub gap: Option<WalGap>,
+    /// Set by the caller if the bucket may have lost the records from this offset up to `end`, which the log has.
+    pub lost_from: Option<Offset>,
 }
 
 impl WalEpochScanResult {
@@ -165,6 +167,7 @@ impl WalEpochScan {
             slices: self.slices.into_values().collect(),
             resume_points: self.resume_points,
             gap,
+            lost_from: None,
         }
     }
 }

@@ -65,6 +65,21 @@ impl Cluster {
 }
 
 #[test]
+fn start_of_open_wal_epoch_only_decreases_and_not_below_the_oldest_one() {
+    let mut cluster = with_object_topic();
+    cluster.open(10);
+    cluster.open(5);
+    assert_eq!(cluster.starts(), [(0, 10)]);
+    cluster.fence(1);
+    cluster.open(30);
+    cluster.open(20);
+    assert_eq!(cluster.starts(), [(0, 10), (1, 20)]);
+    assert!(cluster.open(30).events.is_empty(), "the first request arrives again");
+    cluster.open(5);
+    assert_eq!(cluster.starts(), [(1, 10)]);
+}
+
+#[test]
 fn only_current_leader_opens_wal_epoch_and_only_once() {
     let mut cluster = with_object_topic();
     let rejection = |cluster: &mut Cluster, change: &dyn Fn(&mut OpenWalEpoch)| {

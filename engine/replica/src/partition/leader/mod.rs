@@ -116,7 +116,8 @@ impl Leader {
         let context = &replica.context;
         let generation = replica.begin_generation();
         log.begin_epoch(record.leader_epoch);
-        let wal_epoch = WalEpochProgress::reconcile(None, record);
+        let lost = replica.lost_wal_records.take().filter(|(leader_epoch, _)| *leader_epoch == record.leader_epoch);
+        let wal_epoch = WalEpochProgress::start(record, lost.map(|(_, from)| from));
         let mut live = context.metadata.live_brokers();
         live.retain(|broker, _| !record.offline_replicas.contains(broker));
         let leadership = LeaderInit {

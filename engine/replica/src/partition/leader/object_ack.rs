@@ -27,8 +27,11 @@ use crate::shard::upload_queue::UploadStream;
 /// How much of a leader's log has been uploaded in its WAL epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct WalEpochProgress {
-    /// The first uploaded offset. It is above the WAL epoch's recorded start if retention deleted records first.
+    /// The first uploaded offset. It is above `recorded_start` if retention deleted records first, and below it if the
+    /// leader uploads records again that the previous WAL epoch has lost (R17).
     pub start_offset: Offset,
+    /// The start of the WAL epoch in the metadata.
+    pub recorded_start: Offset,
     /// All records from `start_offset` up to this offset are in the bucket.
     pub durable_end: Offset,
     /// The next offset to enqueue.
@@ -75,6 +78,7 @@ impl WalEpochProgress {
         match (current, record.current_wal_epoch()) {
             (None, Some(opened)) => Some(Self {
                 start_offset: opened.start,
+                recorded_start: opened.start,
                 durable_end: opened.start,
                 enqueued_end: opened.start,
                 bytes_in_flight: 0,
@@ -84,8 +88,33 @@ impl WalEpochProgress {
             (Some(closed), None) => {
                 (closed.durable_end < closed.enqueued_end).then_some(Self { phase: Phase::Closing, ..closed })
             }
-            (None, None) | (Some(_), Some(_)) => current,
+            (Some(current), Some(open)) => {
+                // The records below the oldest WAL epoch are no longer needed.
+                let start_offset = current.start_offset.max(record.wal_epochs[0].start);
+                Some(Self { start_offset, recorded_start: open.start, ..current })
+            }
+            (None, None) => None,
         }
+    }
+
+    /// Returns the progress of a new leader. Its uploads begin at `lost_from` if the bucket has lost records from there.
+    pub(super) fn start(record: &PartitionImage, lost_from: Option<Offset>) -> Option<Self> {
+        let opened = Self::reconcile(None, record)?;
+        let Some(lost_from) = lost_from else { return Some(opened) };
+        let from = lost_from.clamp(record.wal_epochs[0].start, opened.recorded_start);
+        Some(Self { start_offset: from, durable_end: from, enqueued_end: from, ..opened })
+    }
+
+    /// Returns the offset below which records count as uploaded. Earlier WAL epochs cover those below the recorded
+    /// start.
+    fn uploaded_offset(self) -> Offset {
+        self.durable_end.max(self.recorded_start)
+    }
+
+    /// Returns the offset to which the start in the metadata must be lowered, once all records in between are durable.
+    pub fn unrecorded_start(self) -> Option<Offset> {
+        let is_uploaded = self.start_offset < self.recorded_start && self.durable_end >= self.recorded_start;
+        is_uploaded.then_some(self.start_offset)
     }
 
     /// Returns whether newly appended records go to the sequenced stream.
@@ -116,12 +145,13 @@ impl WalEpochProgress {
     }
 
     /// Restarts the uploads at `offset`, because retention has deleted the records below it. This is allowed only while
-    /// nothing relies on the WAL epoch and no range is in flight.
+    /// nothing relies on the upload of those records and no range is in flight.
     fn skip_to(&mut self, offset: Offset) -> QueueSpace {
         if offset <= self.enqueued_end {
             return QueueSpace::Available;
         }
-        if !self.is_catching_up() || self.durable_end != self.enqueued_end {
+        let is_optional = self.is_catching_up() || offset <= self.recorded_start;
+        if !is_optional || self.durable_end != self.enqueued_end {
             return QueueSpace::Blocked;
         }
         *self = Self { start_offset: offset, durable_end: offset, enqueued_end: offset, ..*self };
@@ -133,7 +163,7 @@ impl WalEpochProgress {
 /// the topic config has the desired one.
 pub(super) fn ack_rule(wal_epoch: Option<WalEpochProgress>, record: &PartitionImage, config: &TopicConfig) -> AckRule {
     let Some(epoch) = wal_epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
-    let uploaded_offset = epoch.durable_end;
+    let uploaded_offset = epoch.uploaded_offset();
     match (record.wal_ack, config.wal_ack) {
         (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset },
         // A switch waits for the end of a takeover. Until then, the absent replica would count towards the minimum ISR.
@@ -170,7 +200,9 @@ impl Leader {
         match replica.config().wal_ack {
             WalAck::Replica => self.wal_epoch.is_some(),
             WalAck::Object => {
-                let is_uploaded = |epoch: WalEpochProgress| epoch.durable_end >= replica.log.log_end_offset();
+                let is_uploaded = |epoch: WalEpochProgress| {
+                    epoch.durable_end >= replica.log.log_end_offset() && epoch.unrecorded_start().is_none()
+                };
                 self.state.ack_rule().waits_for_replicas()
                     || !self.wal_epoch.is_some_and(|epoch| epoch.is_open() && is_uploaded(epoch))
             }
@@ -303,7 +335,7 @@ impl Leader {
             return;
         }
         if self.state.ack_rule().uploaded_offset().is_some() {
-            replica.advance_high_watermark(self.state.on_uploaded(epoch.durable_end, clock()));
+            replica.advance_high_watermark(self.state.on_uploaded(epoch.uploaded_offset(), clock()));
         }
         self.maybe_finish_converging(replica);
         self.schedule_wal_epoch_backlog(replica);
@@ -334,6 +366,7 @@ mod tests {
     fn progress(phase: Phase, durable_end: i64, enqueued_end: i64) -> WalEpochProgress {
         WalEpochProgress {
             start_offset: Offset::ZERO,
+            recorded_start: Offset::ZERO,
             durable_end: Offset::new(durable_end),
             enqueued_end: Offset::new(enqueued_end),
             bytes_in_flight: 0,
@@ -350,5 +383,17 @@ mod tests {
         let mut idle = progress(Phase::CatchingUp, 10, 10);
         assert!(idle.skip_to(offset) == QueueSpace::Available);
         assert_eq!([idle.start_offset, idle.durable_end, idle.enqueued_end], [offset; 3]);
+    }
+
+    #[test]
+    fn lost_records_are_recorded_once_they_are_uploaded_again_and_skipped_if_they_are_deleted() {
+        let recorded_start = Offset::new(30);
+        let mut epoch = WalEpochProgress { recorded_start, ..progress(Phase::Open, 0, 0) };
+        assert_eq!((epoch.uploaded_offset(), epoch.unrecorded_start()), (recorded_start, None));
+        assert!(epoch.skip_to(Offset::new(31)) == QueueSpace::Blocked);
+        assert!(epoch.skip_to(Offset::new(20)) == QueueSpace::Available);
+        assert_eq!(epoch.unrecorded_start(), None);
+        epoch.durable_end = recorded_start;
+        assert_eq!(epoch.unrecorded_start(), Some(Offset::new(20)));
     }
 }
