@@ -68,9 +68,9 @@ impl RequestChecker {
 
 /// Returns the average number of requests per object that is allowed.
 fn requests_per_object_max(purpose: Purpose) -> usize {
-    // Recovery reads the head of an object, and its slices for the replay and for the backfill. A follower downloads an
-    // object again for each group of partitions that starts to catch up at another time.
-    if purpose == Purpose::Follower { 4 } else { 3 }
+    // Recovery reads the head of an object, and its slices for the replay and for the backfill. A follower needs one GET,
+    // and a second one for the partitions that start to catch up later.
+    if purpose == Purpose::Follower { 2 } else { 3 }
 }
 
 struct ObservedStore {

@@ -13,6 +13,7 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::tests::object_ack::durability::count_sequenced_objects;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
@@ -162,6 +163,32 @@ fn shards_share_one_download_of_each_object_and_detect_its_corruption() {
     cluster.world.run_for(ms(1000));
     cluster.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
     assert!(cluster.metric("sakia_wal_get_failures_total", "corrupt") > 5);
+    checks::finish(&mut cluster, &history, &[]);
+}
+
+/// The broker starts a new fetch session for each group of logs that it has opened. Covers R26.
+#[test]
+fn restarted_follower_shares_gets_between_its_fetch_sessions() {
+    let configs = vec![("remote.wal.get.hedge.max.percent", "0".to_owned())];
+    let mut cluster = Cluster::started(4, &ClusterSpec { shards: 4, configs, ..ClusterSpec::default() });
+    let admin = KafkaClient::new("admin", &cluster.hosts());
+    let configs = &[("remote.wal.ack", "object")];
+    let creating = async move { admin.create_assigned_topic("orders", vec![vec![1, 2]; 24], configs).await };
+    cluster.world.block_on(&cluster.client_machine, ms(60_000), creating).expect("topic creation timed out");
+    let partitions: Vec<_> = (0..24).map(|partition| ("orders".to_owned(), partition)).collect();
+    checks::wait_full_isr(&cluster, &partitions);
+    cluster.crash_broker(1, Crash::Kill);
+    let history = History::new();
+    produce_steadily(&cluster, &history, &partitions);
+    cluster.world.run_for(ms(600));
+    cluster.stop_clients(&history);
+
+    cluster.start_broker(1);
+    cluster.world.run_for(ms(2000));
+    let objects = u64::from_usize(count_sequenced_objects(&cluster));
+    let gets = cluster.brokers[1].metric("sakia_wal_object_gets_total", "");
+    println!("{gets} GETs for {objects} objects");
+    assert!(objects > 20 && (objects..=2 * objects).contains(&gets), "{gets} GETs for {objects} objects");
     checks::finish(&mut cluster, &history, &[]);
 }
 
