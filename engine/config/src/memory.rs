@@ -40,7 +40,7 @@ pub struct MemoryConfig {
     pub read_cache_bytes: usize,
     /// The WAL index (`memory.wal.index.bytes`).
     pub wal_index_bytes: usize,
-    /// WAL objects that followers are downloading (`memory.wal.download.bytes`).
+    /// WAL objects that followers are downloading or a recovery has cached (`memory.wal.download.bytes`).
     pub wal_download_bytes: usize,
     /// Records that were read from tiered storage (`memory.tiered.cache.bytes`).
     pub tiered_cache_bytes: usize,

@@ -68,8 +68,8 @@ impl RequestChecker {
 
 /// Returns the average number of requests per object that is allowed.
 fn requests_per_object_max(purpose: Purpose) -> usize {
-    // Recovery reads the head of an object, and its slices for the replay and for the backfill. A follower needs one GET,
-    // and a second one for the partitions that start to catch up later.
+    // Recovery reads the head of an object, and its slices for the replay and for the backfill. A follower needs one
+    // GET, and a second one for the partitions that start to catch up later.
     if purpose == Purpose::Follower { 2 } else { 3 }
 }
 

@@ -69,8 +69,8 @@ type GetResult = Result<Bytes, StoreError>;
 struct SharedGets(RefCell<BTreeMap<(ObjectReference, u32), Vec<OneshotSender<GetResult>>>>);
 
 impl SharedGets {
-    /// Returns the first `length` bytes of an object. Unless a GET in flight covers them, calls `send` with the length to
-    /// download. The future must not be cancelled.
+    /// Returns the first `length` bytes of an object. Unless a GET in flight covers them, calls `send` with the length
+    /// to download. The future must not be cancelled.
     async fn get(&self, object: ObjectReference, length: u32, send: impl AsyncFnOnce(u32) -> GetResult) -> GetResult {
         let longest = self.0.borrow().range((object, 0)..=(object, u32::MAX)).next_back().map(|(key, _)| *key);
         let mut bytes = match longest {

@@ -410,7 +410,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "",
         Effect::Set(|c, v| c.memory.wal_download_bytes = v.optional_usize().unwrap_or(c.memory.wal_download_bytes)),
         "The total memory for WAL objects that followers are downloading. At the limit, followers delay their \
-         fetches. The default is 5% of `memory.budget.bytes`.",
+         fetches. A new leader in object mode caches objects in up to three quarters of it. The default is 5% of \
+         `memory.budget.bytes`.",
     ),
     key(
         "memory.tiered.cache.bytes",

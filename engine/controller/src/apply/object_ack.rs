@@ -120,8 +120,8 @@ fn open_one(image: &Image, command: &OpenWalEpoch, new: &NewWalEpoch) -> Result<
     Ok(Some(partition_changed(new.key, partition)))
 }
 
-/// Lowers the start of the last WAL epoch to `start`, so that it replaces the earlier ones from there on (R17). It never
-/// starts below the oldest one, which a delayed request might ask for.
+/// Lowers the start of the last WAL epoch to `start`, so that it replaces the earlier ones from there on (R17). It
+/// never starts below the oldest one, which a delayed request might ask for.
 fn lower_last_start(wal_epochs: &mut Vec<WalEpoch>, start: Offset) {
     let start = start.max(wal_epochs[0].start);
     if let Some(last) = wal_epochs.pop_if(|last| start < last.start) {

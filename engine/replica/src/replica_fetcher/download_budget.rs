@@ -4,6 +4,8 @@
 //! the download has failed. While the broker is at `memory.wal.download.bytes`, a fetcher waits for its own downloads
 //! before the next fetch. A fetcher without downloads never waits, so a slow bucket cannot stop the replication from
 //! other leaders. Downloads therefore use about the limit plus the objects of one fetch response per leader.
+//!
+//! The cache of a WAL recovery counts against the same limit, but always leaves a part of it to the fetchers.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -30,9 +32,9 @@ impl Shared {
     }
 }
 
-/// One fetcher's view of the broker's download budget. Clones share it.
+/// One fetcher's or cache's view of the broker's download budget. Clones share it.
 #[derive(Clone)]
-pub(crate) struct DownloadBudget(Arc<Shared>);
+pub struct DownloadBudget(Arc<Shared>);
 
 /// Counts one download against the budget until it is dropped.
 pub struct DownloadPermit {
@@ -51,8 +53,8 @@ impl DownloadPermit {
 }
 
 impl DownloadBudget {
-    /// Creates the budget of a fetcher. All fetchers of a broker must pass the same counter and limit.
-    pub(super) fn new(broker_bytes: Arc<AtomicU64>, max_broker_bytes: usize) -> Self {
+    /// Creates a view of the budget. All views in a broker must share the counter.
+    pub fn new(broker_bytes: Arc<AtomicU64>, max_broker_bytes: usize) -> Self {
         let max_broker_bytes = u64::from_usize(max_broker_bytes);
         Self(Arc::new(Shared { own_bytes: AtomicU64::new(0), broker_bytes, max_broker_bytes, freed: Signal::new() }))
     }
@@ -62,6 +64,12 @@ impl DownloadBudget {
         let permit = DownloadPermit { budget: self.clone(), bytes: Cell::new(0) };
         permit.grow_to(bytes);
         permit
+    }
+
+    /// Counts `bytes` against the budget, unless the broker would exceed the limit or this view `own_bytes_max`.
+    pub fn try_acquire(&self, bytes: u64, own_bytes_max: u64) -> Option<DownloadPermit> {
+        let [own, broker] = self.0.counters().map(|counter| counter.load(Ordering::Relaxed).saturating_add(bytes));
+        (own <= own_bytes_max && broker <= self.0.max_broker_bytes).then(|| self.acquire(bytes))
     }
 
     /// Waits until the broker is below its limit or this fetcher has no downloads, for at most [`MAX_WAIT`].

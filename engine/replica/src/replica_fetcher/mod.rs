@@ -27,8 +27,7 @@ use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use crate::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
 use download::DownloadRequest;
-use download_budget::DownloadBudget;
-pub use download_budget::DownloadPermit;
+pub use download_budget::{DownloadBudget, DownloadPermit};
 use partitions::FetchedPartitions;
 
 /// Runs the replica fetchers of one shard, one per leader broker.

@@ -20,8 +20,9 @@ pub struct BucketState {
     pub(crate) reserved_bytes: Arc<AtomicUsize>,
     /// The number of reservations that have been released, which shows whether the sequenced stream makes progress.
     pub(crate) releases: Arc<AtomicU64>,
-    /// The bytes of WAL objects that the replica fetchers have requested and not yet received.
-    pub(crate) download_bytes: Arc<AtomicU64>,
+    /// The bytes of WAL objects that the replica fetchers have requested and not yet received, or that a recovery has
+    /// cached.
+    pub download_bytes: Arc<AtomicU64>,
     uploads_adaptive_topics: Arc<AtomicBool>,
 }
 

@@ -112,8 +112,12 @@ async fn retry(kafka: &KafkaClient, partition: i32, records: &Bytes) -> (i64, Du
 
 /// Runs a takeover from a bucket with a latency of 25 ms, and checks that it keeps all records and producer state.
 fn take_over(load: Load) -> Cost {
-    // With this budget, recovery caches 16 MiB of objects.
-    let configs = vec![("memory.budget.bytes", "128MiB".to_owned()), ("memory.client.state.bytes", "64MiB".to_owned())];
+    let configs = vec![
+        ("memory.budget.bytes", "128MiB".to_owned()),
+        ("memory.client.state.bytes", "64MiB".to_owned()),
+        // Recovery caches 15 MiB of objects in this pool.
+        ("memory.wal.download.bytes", "20MiB".to_owned()),
+    ];
     let spec = ClusterSpec { brokers: load.brokers, shards: load.shards, configs, ..ClusterSpec::default() };
     let mut cluster = Cluster::started(1, &spec);
     let kafka = KafkaClient::new("admin", &cluster.hosts());

@@ -5,36 +5,42 @@
 //!
 //! Nothing is evicted to make room. Streams are read from newest to oldest, so the first objects are the ones that will
 //! be needed again, and a long read would replace them with objects that are not.
+//!
+//! The caches of all buckets take their memory from `memory.wal.download.bytes`, which they share with the followers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{TaskPriority, sleep, spawn};
 use sakia_remote::ObjectKey;
-use usize_cast::IntoUsize;
+use sakia_replica::replica_fetcher::{DownloadBudget, DownloadPermit};
 
-/// The capacity is the memory budget divided by this, up to [`CAPACITY_BYTES_MAX`].
-const BUDGET_DIVISOR: usize = 8;
-const CAPACITY_BYTES_MAX: usize = 128 << 20;
+/// Objects are cached only while the pool is at most this full. The rest keeps replication going.
+const POOL_PERCENT_MAX: usize = 75;
+
+/// A larger cache would only hold objects that are not needed again.
+const CAPACITY_BYTES_MAX: u64 = 128 << 20;
 
 /// The memory of an entry apart from the object.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_BYTES: u64 = 256;
 
 /// The cache is emptied this long after it has received its first object.
 const RETENTION: Duration = Duration::from_secs(30);
 
 pub(crate) struct ObjectCache {
-    memory: Rc<Semaphore>,
-    objects: RefCell<BTreeMap<ObjectKey, (Bytes, Permit)>>,
+    memory: DownloadBudget,
+    objects: RefCell<BTreeMap<ObjectKey, (Bytes, DownloadPermit)>>,
 }
 
 impl ObjectCache {
-    pub fn new(budget_bytes: usize) -> Rc<Self> {
-        let memory = Semaphore::new((budget_bytes / BUDGET_DIVISOR).min(CAPACITY_BYTES_MAX));
+    /// `used_bytes` counts how much of the broker's pool of `pool_bytes` is in use.
+    pub fn new(used_bytes: Arc<AtomicU64>, pool_bytes: usize) -> Rc<Self> {
+        let memory = DownloadBudget::new(used_bytes, pool_bytes * POOL_PERCENT_MAX / 100);
         Rc::new(Self { memory, objects: RefCell::default() })
     }
 
@@ -43,17 +49,11 @@ impl ObjectCache {
     }
 
     /// Reserves the memory for an object of `length` bytes. Returns `None` if the cache is too full.
-    pub fn reserve(&self, length: u64) -> Option<Permit> {
-        let bytes = length.into_usize().saturating_add(ENTRY_BYTES);
-        if bytes > self.memory.capacity() - self.memory.acquired() {
-            return None;
-        }
-        let mut reservation = self.memory.empty_permit();
-        reservation.resize(bytes);
-        Some(reservation)
+    pub fn reserve(&self, length: u64) -> Option<DownloadPermit> {
+        self.memory.try_acquire(length.saturating_add(ENTRY_BYTES), CAPACITY_BYTES_MAX)
     }
 
-    pub fn insert(self: &Rc<Self>, key: ObjectKey, bytes: Bytes, reservation: Permit) {
+    pub fn insert(self: &Rc<Self>, key: ObjectKey, bytes: Bytes, reservation: DownloadPermit) {
         let mut objects = self.objects.borrow_mut();
         if objects.is_empty() {
             let cache = self.clone();
@@ -77,12 +77,14 @@ mod tests {
     fn full_cache_keeps_its_first_objects_until_it_is_emptied() {
         let world = World::new(1);
         let test = async {
-            let cache = ObjectCache::new(2000 * BUDGET_DIVISOR);
+            let used_bytes = Arc::new(AtomicU64::new(0));
+            let [cache, other] = [(); 2].map(|()| ObjectCache::new(used_bytes.clone(), 3000));
             let key = ObjectKey::new("first");
             let reservation = cache.reserve(1000).expect("the cache is empty");
             assert!(cache.reserve(1000).is_none(), "a download in flight counts");
             cache.insert(key.clone(), Bytes::from(vec![0; 1000]), reservation);
             assert!(cache.reserve(1000).is_none() && cache.get(&key).is_some());
+            assert!(other.reserve(1000).is_none(), "the buckets share three quarters of the pool");
             sleep(2 * RETENTION).await;
             assert!(cache.reserve(1000).is_some() && cache.get(&key).is_none());
         };

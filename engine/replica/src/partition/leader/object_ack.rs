@@ -97,7 +97,7 @@ impl WalEpochProgress {
         }
     }
 
-    /// Returns the progress of a new leader. Its uploads begin at `lost_from` if the bucket has lost records from there.
+    /// Returns the progress of a new leader. Its uploads begin at `lost_from` if the bucket has lost records.
     pub(super) fn start(record: &PartitionImage, lost_from: Option<Offset>) -> Option<Self> {
         let opened = Self::reconcile(None, record)?;
         let Some(lost_from) = lost_from else { return Some(opened) };
