@@ -82,7 +82,7 @@ impl LogStateCollector {
 
 /// Has the final state of a leader's log written to a checkpoint, and then lets its takeover continue (R32).
 pub(crate) fn checkpoint_for_takeover(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
-    // An earlier checkpoint may have had no room for the state, so it is reported even if it has not changed.
+    // An earlier checkpoint may have omitted the state, so it is reported even if it has not changed.
     wal.log_states.remove(&partition.key());
     let generation = partition.generation();
     let committed = partition.replica().watch_log_committed();

@@ -578,7 +578,7 @@ pub(super) fn merge_log_states(states: &mut LogStates, reported: CheckpointLogSt
     omitted
 }
 
-/// Warns if a checkpoint has had no room for the states of some `partitions`.
+/// Warns if a checkpoint has omitted the states of some `partitions`.
 pub(super) fn report_omitted_states(partitions: usize, limiter: &LogRateLimiter) {
     if partitions > 0 && limiter.record(1, now().as_duration()).is_some() {
         warn!(

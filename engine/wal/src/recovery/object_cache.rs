@@ -3,7 +3,7 @@
 //! A takeover needs the newest objects of a stream several times within seconds: to locate slices, to append them, to
 //! backfill, and again for partitions that start late. Objects never change, so one download serves all of these.
 //!
-//! Nothing is evicted to make room. Streams are read from newest to oldest, so the first objects are the ones that will
+//! A full cache evicts nothing. Streams are read from newest to oldest, so the first objects are the ones that will
 //! be needed again, and a long read would replace them with objects that are not.
 //!
 //! The caches of all buckets take their memory from `memory.wal.download.bytes`, which they share with the followers.

@@ -51,7 +51,7 @@ pub(crate) const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadExtent {
     Head,
-    /// The whole object if the cache has room for it, and otherwise the head.
+    /// The whole object if it fits into the cache, and otherwise the head.
     WholeIfCacheable,
     Whole,
 }
