@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::Crash;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::ids::BrokerId;
 use sakia_remote::ObjectKey;
 use sakia_remote::wal::gc::elect_collector;
@@ -13,7 +15,7 @@ use sakia_remote::wal::gc::elect_collector;
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::checkers::wal_checker;
-use crate::harness::client::KafkaClient;
+use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec, key_space};
 use crate::tests::object_ack::durability::count_objects;
 use crate::workloads::producer;
@@ -191,6 +193,38 @@ fn seals_are_deleted_after_one_day_of_bucket_time() {
     assert!(remaining_after(Duration::ZERO) > 0, "broker clocks alone must not expire seals");
     assert!(remaining_after(23 * HOUR) > 0, "seals must be kept for 24 hours");
     assert_eq!(remaining_after(2 * HOUR), 0);
+}
+
+/// R16: An idle leader that is cut off from the cluster does not notice its seals before they are deleted.
+#[test]
+fn isolated_leader_acknowledges_nothing_after_its_seals_were_deleted() {
+    let configs = configs(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
+    let spec = ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() };
+    let fixture = Fixture::new(1, &spec, &[("retention.ms", "5000"), ("segment.ms", "1000")]);
+    let cluster = &fixture.cluster;
+    cluster.stop_clients(&fixture.history);
+    let leader = &cluster.brokers[fixture.leader];
+    let nodes = || cluster.brokers.iter().chain(&cluster.controllers);
+    for other in nodes().filter(|node| node.id != leader.id) {
+        cluster.world.network().partition(&leader.machine, &other.machine);
+    }
+    fixture.wait_until_gone();
+    nodes().for_each(|node| node.machine.pause());
+    cluster.world.run_for(25 * HOUR);
+    nodes().for_each(|node| node.machine.resume());
+    assert!(cluster.poll_until(MINUTE, || fixture.remaining_keys() == 0), "the seals should have been deleted");
+
+    let kafka = KafkaClient::new("late", &[leader.machine.name()]);
+    let leader_id = leader.id;
+    let writing = async move {
+        let (id, view) = kafka.partition("orders", 0).await.expect("the broker should serve its last metadata");
+        assert_eq!(view.leader, Some(leader_id));
+        let records = producer::encode(BatchBuilder::new(Compression::None), &["late".into()]);
+        let batch = ProduceParams { topic: "orders", id, partition: 0, acks: -1, records: &records };
+        kafka.produce(leader_id, batch).await.expect("the broker should respond").error_code
+    };
+    let code = cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("the write timed out");
+    assert_eq!(ErrorCode::from_wire(code), ErrorCode::NotLeaderOrFollower);
 }
 
 /// Starts one broker with a continuously written topic that has object acks and a short retention.

@@ -24,7 +24,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::ObjectKey;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
-use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX};
+use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX, SEAL_RETENTION};
 use sakia_remote::request::{ListedObject, Listing};
 use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
 use sakia_store::label::modified_ms;
@@ -37,10 +37,6 @@ use crate::gc::schedule::ListingSchedule;
 use crate::gc::{GcError, WalGc};
 use crate::messages::{ObjectSlices, RemoteWalMessage};
 use crate::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT, read_object_head};
-
-/// The minimum age at which the seals of an otherwise empty stream are deleted. A writer that was paused for longer
-/// must learn that its registration has ended before it finds the sealed position free.
-const SEAL_RETENTION: Duration = Duration::from_hours(24);
 
 /// The interval between passes over closed streams, while there are any. It is long because LIST requests cost money.
 /// While a pass deletes whole pages of objects, the next one follows after [`BACKLOG_INTERVAL`].

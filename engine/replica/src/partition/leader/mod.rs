@@ -290,6 +290,9 @@ impl Leader {
             // The successor is not known yet, so the producer has to refresh its metadata.
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
+        if self.state.ack_rule().uploaded_offset().is_some() && context.may_have_missed_seal() {
+            return Err(ErrorCode::NotLeaderOrFollower.into());
+        }
         if acks != Acks::All {
             return Ok(());
         }
