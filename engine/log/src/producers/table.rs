@@ -206,7 +206,7 @@ fn to_position(position: usize) -> u16 {
     u16::try_from(position).expect("a page is smaller than 64 KiB")
 }
 
-/// Makes room for `additional` items. The vector grows by an eighth, because doubling would waste up to half of it.
+/// Reserves `additional` items. The vector grows by an eighth, because doubling would waste up to half of it.
 fn reserve<T>(items: &mut Vec<T>, additional: usize) {
     if items.capacity() - items.len() < additional {
         items.reserve_exact(additional + items.len() / 8);
