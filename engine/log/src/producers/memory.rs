@@ -2,8 +2,8 @@
 //!
 //! A log that has forgotten a producer appends that producer's retry again, so only expiration removes one. The state
 //! has memory of its own, and beyond that borrows up to half of the log tails and the read cache. Once that is used
-//! too, leaders reject new producers. Followers hold what other brokers have admitted, so they may exceed that limit
-//! by half before they pause. See docs/design/write-path.md.
+//! too, leaders reject new producers. Followers hold what other brokers have admitted, and pause only as a last
+//! resort. See docs/design/write-path.md.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,13 +21,9 @@ use crate::limits::PRODUCERS_PER_LOG_MAX;
 /// leases would otherwise block appends during an outage of the bucket.
 const BORROWED_PERCENT_MAX: usize = 50;
 
-/// The part of the limit at which followers pause instead of adding producers. Leaders stop admitting producers much
-/// earlier, so only a broker with far more state than its peers gets here.
-const FOLLOWER_PAUSE_PERCENT: usize = 150;
-
-/// The part of the limit below which they resume. Without the distance, they would rejoin the ISR after every
-/// expiration check only to leave it again, which delays `acks=all` producers each time.
-const FOLLOWER_RESUME_PERCENT: usize = 125;
+/// The multiple of the limit at which followers pause instead of adding producers, so that the broker is not killed for
+/// lack of memory. What a leader of the same size admits stays below it, even once the producers' windows are full.
+const FOLLOWER_LIMIT_FACTOR: usize = 3;
 
 /// The memory for the producer state of all shards. It is shared because partitions differ in their numbers of
 /// producers. Shards write to it only when their state allocates or frees memory.
@@ -54,10 +50,6 @@ impl ProducerBudget {
 
     fn limit(&self) -> usize {
         self.own_bytes + self.cache_bytes * BORROWED_PERCENT_MAX / 100
-    }
-
-    fn has_reached(&self, percent_of_limit: usize) -> bool {
-        self.in_use() >= self.limit().saturating_mul(percent_of_limit) / 100
     }
 }
 
@@ -101,11 +93,7 @@ impl ProducerMemory {
 
     /// Returns whether followers must not add producers.
     pub fn should_pause_followers(&self) -> bool {
-        self.budget.has_reached(FOLLOWER_PAUSE_PERCENT)
-    }
-
-    pub fn should_resume_followers(&self) -> bool {
-        !self.budget.has_reached(FOLLOWER_RESUME_PERCENT)
+        self.budget.in_use() / FOLLOWER_LIMIT_FACTOR >= self.budget.limit()
     }
 
     pub fn record_pause(&self, topic: &str, partition: PartitionIndex) {
@@ -189,11 +177,9 @@ mod tests {
             assert_eq!((busy.in_use(), idle.in_use()), (bytes, 0));
             assert_eq!((idle.borrowed_percent(), idle.is_exhausted()), (percent, is_exhausted));
         }
-        for (bytes, should_pause, should_resume) in
-            [(749, false, true), (750, false, false), (899, false, false), (900, true, false)]
-        {
+        for (bytes, should_pause) in [(1799, false), (1800, true)] {
             share.resize(bytes);
-            assert_eq!((idle.should_pause_followers(), idle.should_resume_followers()), (should_pause, should_resume));
+            assert_eq!(idle.should_pause_followers(), should_pause);
         }
         drop(share);
         assert_eq!((busy.in_use(), busy.budget.in_use()), (0, 0));

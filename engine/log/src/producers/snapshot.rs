@@ -127,7 +127,10 @@ fn verified_entries(bytes: &[u8]) -> Result<&[[u8; ENTRY_BYTES]], SnapshotError>
 }
 
 /// Like [`decode`], but runs on the blocking pool if the snapshot is large.
-pub(crate) async fn load(bytes: Bytes, end: Offset) -> Result<ProducerState, SnapshotError> {
+///
+/// # Errors
+/// Returns the failed check.
+pub async fn load(bytes: Bytes, end: Offset) -> Result<ProducerState, SnapshotError> {
     let is_large = bytes.len() > PRODUCERS_ON_SHARD_MAX * ENTRY_BYTES;
     if is_large { blocking(move || decode(&bytes, end)).await } else { decode(&bytes, end) }
 }

@@ -328,6 +328,7 @@ mod tests {
         // Multiplying by a number that is coprime to the count shuffles the IDs.
         for step in [1, PRODUCERS - 1, 1777] {
             let mut table = ProducerTable::default();
+            // A full window takes less than three times as much as one batch, which the limit of followers relies on.
             for (batches, bytes_max) in [(1, 40), (2, 50), (3, 60), (4, 70), (5, 80)] {
                 for number in 0..PRODUCERS {
                     table.insert(ProducerId::new(number * step % PRODUCERS), &typical(batches));

@@ -282,7 +282,7 @@ impl Follower {
 
     /// Ends a pause if enough producers have expired.
     pub(super) fn maybe_resume(&mut self, replica: &LocalReplica) {
-        if self.is_paused && replica.context.producer_memory.should_resume_followers() {
+        if self.is_paused && !replica.context.producer_memory.should_pause_followers() {
             info!(topic = %replica.topic, partition = %replica.key.partition, "resuming replication");
             self.is_paused = false;
             self.restart_fetch_session(replica);
@@ -588,6 +588,7 @@ fn may_add_producers(log: &Log, data: &FetchedData) -> bool {
         FetchedData::Records(bytes) | FetchedData::Slice { bytes, .. } => {
             headers(bytes).filter_map(|batch| batch.header.producer).any(|producer| log.is_new_producer(producer))
         }
+        FetchedData::OutOfRange { fetch_offset, log_end_offset, .. } if log_end_offset < fetch_offset => false,
         // A log that restarts after tiered storage takes a snapshot from there.
         FetchedData::OutOfRange { log_start_offset, local_log_start_offset, tiered_end_offset, .. } => {
             log_start_offset < local_log_start_offset || tiered_end_offset.is_some()

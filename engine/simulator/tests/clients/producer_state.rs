@@ -155,11 +155,11 @@ fn follower_far_above_its_limit_pauses_partitions_with_new_producers_until_other
         })
     };
     assert!(produce(&cluster, 1, 0..10, 2, 0).iter().all(Result::is_ok));
-    for first in (1000..21_000).step_by(1000) {
+    for first in (1000..37_000).step_by(1000) {
         assert!(produce(&cluster, 1, first..first + 1000, 1, 0).iter().all(Result::is_ok));
     }
     let bytes = state_bytes(&cluster, 1);
-    let pause_bytes = SMALL_LIMIT_BYTES * 3 / 2;
+    let pause_bytes = 3 * SMALL_LIMIT_BYTES;
     assert!((pause_bytes..pause_bytes + 50_000).contains(&bytes), "{bytes} bytes");
 
     run(&cluster, async |_| sleep(Duration::from_secs(150)).await);

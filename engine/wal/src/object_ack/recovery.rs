@@ -560,7 +560,10 @@ impl EpochOpener<'_> {
             Ok(_) | Err(WalRecoveryError::Scan(_)) => return Ok(at),
             Err(error) => return Err(error),
         };
-        snapshot::verify(&checkpoint.producers).map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
+        // The reset would continue without an invalid snapshot, which no leader may do.
+        snapshot::load(checkpoint.producers.clone(), checkpoint.end)
+            .await
+            .map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
         let epochs = checkpoint.epochs.iter().copied().collect();
         let start = log.log_start_offset().max(self.record.log_start).max(checkpoint.start);
         log.begin_backfill(start).await?;
