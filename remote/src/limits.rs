@@ -65,8 +65,8 @@ pub const PAGE_TOKENS_MAX: usize = 256;
 /// deletion but never advances it.
 pub const AGE_MARKS_MAX: usize = 65_536;
 
-/// The minimum age at which the seals of an otherwise empty stream are deleted. A leader in object mode rejects writes
-/// after half of this time without contact with the controller, so that it never finds a sealed position free.
+/// The minimum age at which the seals of an otherwise empty stream are deleted. A writer publishes nothing after half
+/// of this time without contact with the controller, because it could find a sealed position free.
 pub const SEAL_RETENTION: Duration = Duration::from_hours(24);
 
 /// The capacity of the request queue of each store thread. Callers wait when it is full.

@@ -41,7 +41,9 @@ impl ReplicaManager {
             ClusterUpdate::PauseAndDrain { reply } => self.transfer_all_leaderships(reply),
             ClusterUpdate::CheckProgress { unfenced_at, reply } => {
                 self.context.unfenced_at.set(unfenced_at);
-                self.context.last_unfenced_at.update(|last| unfenced_at.or(last));
+                if let Some(unfenced_at) = unfenced_at {
+                    self.context.uploads.bucket.record_unsealed(unfenced_at);
+                }
                 // The control thread stops waiting when the process is exiting.
                 let _ = reply.send(poll_disk_progress());
             }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use sakia_io::Instant;
-use sakia_remote::limits::BUCKETS_MAX;
+use sakia_remote::limits::{BUCKETS_MAX, SEAL_RETENTION};
 
 /// A handle to the shared state. All clones in a broker refer to the same values.
 #[derive(Clone, Default)]
@@ -24,6 +24,8 @@ pub struct BucketState {
     /// cached.
     pub download_bytes: Arc<AtomicU64>,
     uploads_adaptive_topics: Arc<AtomicBool>,
+    /// The latest time in nanoseconds at which the sequenced stream certainly had no seal.
+    unsealed_at: Arc<AtomicU64>,
 }
 
 impl BucketState {
@@ -47,6 +49,18 @@ impl BucketState {
     /// Returns whether the remote WAL is currently the cheaper path for topics with `remote.wal.adaptive.enable`.
     pub(crate) fn uploads_adaptive_topics(&self) -> bool {
         self.uploads_adaptive_topics.load(Ordering::Relaxed)
+    }
+
+    /// Records that the sequenced stream had no seal at this time, because it was new or the broker was unfenced.
+    pub fn record_unsealed(&self, at: Instant) {
+        self.unsealed_at.fetch_max(at.as_nanos(), Ordering::Relaxed);
+    }
+
+    /// Returns whether a successor may have sealed the sequenced stream so long ago that the seals have been deleted. A
+    /// successful PUT then acknowledges nothing (R16).
+    pub fn may_have_missed_seal(&self, now: Instant) -> bool {
+        let unsealed_at = Duration::from_nanos(self.unsealed_at.load(Ordering::Relaxed));
+        now.as_duration() >= unsealed_at + SEAL_RETENTION / 2
     }
 
     /// Reserves `bytes` of the sequenced stream's budget of `bytes_max`. Always succeeds if nothing else is reserved.

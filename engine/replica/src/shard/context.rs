@@ -19,7 +19,6 @@ use sakia_log::{
 };
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::TopicIdPartition;
-use sakia_remote::limits::SEAL_RETENTION;
 use sakia_replication::{IsrProposal, WalIndex};
 
 use super::fetcher_updates::FetcherUpdateQueue;
@@ -42,8 +41,6 @@ pub struct ShardContext {
     pub lifecycle: Lifecycle,
     /// When the broker sent the last heartbeat that found it unfenced, as far as this shard knows.
     pub(crate) unfenced_at: Cell<Option<Instant>>,
-    /// Like `unfenced_at`, but it is not cleared when a heartbeat finds the broker fenced.
-    pub(crate) last_unfenced_at: Cell<Option<Instant>>,
     tail_memory: Rc<TailMemory>,
     pub(crate) producer_memory: Rc<ProducerMemory>,
     open_files: Rc<OpenFiles>,
@@ -90,7 +87,6 @@ impl ShardContext {
             metadata: MetadataCache::new(config.clone()),
             lifecycle: Lifecycle::default(),
             unfenced_at: Cell::new(None),
-            last_unfenced_at: Cell::new(None),
             tail_memory: Rc::new(TailMemory::new(config.memory.tail_bytes / shard_count)),
             open_files: Rc::new(OpenFiles::new(open_segments_max() / shard_count)),
             search_permit: Semaphore::new(1),
@@ -106,19 +102,6 @@ impl ShardContext {
             last_generation: Cell::new(0),
             config,
         }
-    }
-
-    /// Returns whether the broker has been out of contact with the controller for long enough to have left an ISR,
-    /// through fencing or lag, without having received that change.
-    pub(crate) fn may_have_missed_isr_change(&self) -> bool {
-        let removal_time = self.config.session_timeout.min(self.config.replica.max_lag);
-        self.unfenced_at.get().is_none_or(|unfenced_at| now() >= unfenced_at + removal_time)
-    }
-
-    /// Returns whether the broker has been out of contact with the controller for so long that a successor may have
-    /// sealed its sequenced stream, and a collector may have deleted the seals again (R16).
-    pub(crate) fn may_have_missed_seal(&self) -> bool {
-        self.last_unfenced_at.get().is_some_and(|unfenced_at| now() - unfenced_at >= SEAL_RETENTION / 2)
     }
 
     /// Returns a generation that no partition of this shard has had, not even a deleted one with the same key (R7).

@@ -9,6 +9,7 @@ use sakia_io::sim::Crash;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::ids::BrokerId;
+use sakia_protocol::list_offsets::LATEST;
 use sakia_remote::ObjectKey;
 use sakia_remote::wal::gc::elect_collector;
 
@@ -195,7 +196,7 @@ fn seals_are_deleted_after_one_day_of_bucket_time() {
     assert_eq!(remaining_after(2 * HOUR), 0);
 }
 
-/// R16: An idle leader that is cut off from the cluster does not notice its seals before they are deleted.
+/// R16: A leader that is cut off from the cluster and the bucket does not see its seals before they are deleted.
 #[test]
 fn isolated_leader_acknowledges_nothing_after_its_seals_were_deleted() {
     let configs = configs(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
@@ -208,23 +209,33 @@ fn isolated_leader_acknowledges_nothing_after_its_seals_were_deleted() {
     for other in nodes().filter(|node| node.id != leader.id) {
         cluster.world.network().partition(&leader.machine, &other.machine);
     }
+    cluster.bucket.change_faults(|faults| faults.partitioned_clients = [leader.machine.name()].into());
+    let leader_id = leader.id;
+    // Returns the error code of a write to the isolated leader, and its high watermark afterwards.
+    let write = || {
+        let kafka = KafkaClient::new("late", &[leader.machine.name()]);
+        let writing = async move {
+            let (id, view) = kafka.partition("orders", 0).await.expect("the broker should serve its last metadata");
+            assert_eq!(view.leader, Some(leader_id));
+            let records = producer::encode(BatchBuilder::new(Compression::None), &["late".into()]);
+            let batch = ProduceParams { topic: "orders", id, partition: 0, acks: -1, records: &records };
+            let code = kafka.produce(leader_id, batch).await.expect("the broker should respond").error_code;
+            (ErrorCode::from_wire(code), kafka.offset("orders", 0, LATEST).await.expect("the broker should respond"))
+        };
+        cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("the write timed out")
+    };
+    let (code, high_watermark) = write();
+    assert_eq!(code, ErrorCode::RequestTimedOut);
     fixture.wait_until_gone();
     nodes().for_each(|node| node.machine.pause());
     cluster.world.run_for(25 * HOUR);
     nodes().for_each(|node| node.machine.resume());
     assert!(cluster.poll_until(MINUTE, || fixture.remaining_keys() == 0), "the seals should have been deleted");
 
-    let kafka = KafkaClient::new("late", &[leader.machine.name()]);
-    let leader_id = leader.id;
-    let writing = async move {
-        let (id, view) = kafka.partition("orders", 0).await.expect("the broker should serve its last metadata");
-        assert_eq!(view.leader, Some(leader_id));
-        let records = producer::encode(BatchBuilder::new(Compression::None), &["late".into()]);
-        let batch = ProduceParams { topic: "orders", id, partition: 0, acks: -1, records: &records };
-        kafka.produce(leader_id, batch).await.expect("the broker should respond").error_code
-    };
-    let code = cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("the write timed out");
-    assert_eq!(ErrorCode::from_wire(code), ErrorCode::NotLeaderOrFollower);
+    cluster.bucket.change_faults(|faults| faults.partitioned_clients.clear());
+    assert!(cluster.poll_until(MINUTE, || fixture.remaining_objects() > 0), "the pending upload should succeed");
+    cluster.world.run_for(SECOND);
+    assert_eq!(write(), (ErrorCode::NotLeaderOrFollower, high_watermark));
 }
 
 /// Starts one broker with a continuously written topic that has object acks and a short retention.

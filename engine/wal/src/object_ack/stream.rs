@@ -207,6 +207,7 @@ impl SequencedStream {
     /// Opens a new stream and responds to the leaders that are waiting for it. The previous one must have been closed.
     pub fn open(self: &Rc<Self>, location: StreamLocation, incarnation: Uuid) {
         location.bucket.handle.set_has_sequenced_stream(true);
+        self.context.bucket_state.record_unsealed(now());
         *self.open.borrow_mut() = Some(OpenStream {
             location,
             incarnation,
@@ -393,7 +394,13 @@ impl SequencedStream {
             return self.release_memory(&upload.object);
         }
         match self.writer.put(StreamKind::Sequenced, &upload.location.bucket, &upload.object, upload.oldest_at).await {
-            Ok(()) => self.publish_in_order(upload.object).await,
+            Ok(()) => {
+                // Only a heartbeat can show that this position was never sealed. Otherwise the stream is closed.
+                while self.context.bucket_state.may_have_missed_seal(now()) && self.is_writing_to(&upload.location) {
+                    sleep(RETRY_BACKOFF_MAX).await;
+                }
+                self.publish_in_order(upload.object).await;
+            }
             Err(PutError::RetriesExhausted { attempts, last: error }) => {
                 debug!(object = %upload.object.key(), attempts, %error, "failed to upload WAL object; retrying");
                 sleep(upload.backoff.next_jittered_delay()).await;

@@ -290,8 +290,9 @@ impl Leader {
             // The successor is not known yet, so the producer has to refresh its metadata.
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
-        if self.state.ack_rule().uploaded_offset().is_some() && context.may_have_missed_seal() {
-            return Err(ErrorCode::NotLeaderOrFollower.into());
+        if self.state.ack_rule().uploaded_offset().is_some() && context.uploads.bucket.may_have_missed_seal(now()) {
+            let message = "The broker has had no contact with the controller for hours, and may have been replaced.";
+            return Err(LeaderAppendError::rejected(ErrorCode::NotLeaderOrFollower, message));
         }
         if acks != Acks::All {
             return Ok(());
