@@ -1,4 +1,6 @@
 //! A cluster starts and fails over with stores whose every request is slow, but within the configured timeout.
+//!
+//! The simulated store never times out a slow request, so this finds only timeouts that the broker adds to the store's.
 
 use std::time::Duration;
 

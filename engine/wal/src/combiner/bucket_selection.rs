@@ -41,7 +41,8 @@ pub(super) async fn select_bucket(
     while is_current() {
         let candidates = if now() - started_at < LOCAL_BUCKET_TIMEOUT { 1 } else { context.buckets.len() };
         let mut has_tried = false;
-        for bucket in in_write_order(context).take(candidates).filter(|bucket| bucket.handle.is_owned()) {
+        let is_usable = |bucket: &&Rc<Bucket>| bucket.handle.is_owned() && !bucket.handle.is_unusable();
+        for bucket in in_write_order(context).take(candidates).filter(is_usable) {
             match check_label(bucket, &registration.space).await {
                 Ok(()) => return is_current().then(|| bucket.clone()),
                 Err(LabelError::Store(error)) => bucket.handle.report_failure(&error),

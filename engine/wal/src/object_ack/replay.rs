@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::PUTS_IN_FLIGHT_MAX;
 use sakia_io::sync::join::join_all;
-use sakia_io::{Backoff, Instant, TaskPriority, blocking, now, sleep, spawn, with_jitter};
+use sakia_io::{Backoff, Instant, TaskPriority, blocking, now, sleep, spawn, timeout, with_jitter};
 use sakia_metadata::image::WalEpoch;
 use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
@@ -45,7 +45,8 @@ use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
 use crate::messages::{MissingDataPolicy, ReplayRange, ReplayRequest};
 use crate::recovery::reader::{
-    CONCURRENT_OBJECT_READS, RETRY_BACKOFF, RETRY_BACKOFF_MAX, ReadExtent, download, find_slices, with_retries,
+    ATTEMPT_TIMEOUT, CONCURRENT_OBJECT_READS, RETRY_BACKOFF, RETRY_BACKOFF_MAX, ReadExtent, download, find_slices,
+    with_retries,
 };
 use crate::recovery::window::OrderedTasks;
 use crate::recovery::{BATCH_DELAY, MissingData, WalReadError, handle_missing};
@@ -621,9 +622,15 @@ async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalRea
     let store = &bucket.recovery_store;
     let deadline = request_deadline();
     let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+    let mut limit = ATTEMPT_TIMEOUT;
     loop {
         let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
-        let error = match store.put(put).await {
+        let result = timeout(limit, store.put(put)).await.unwrap_or_else(|_| {
+            let error = StoreError::timeout(limit);
+            limit *= 2;
+            Err(error)
+        });
+        let error = match result {
             Ok(()) => return Ok(Occupant::Seal),
             Err(StoreError::AlreadyExists) => match with_retries(deadline, || store.get(&key, 0..SEAL_LENGTH)).await {
                 Ok(bytes) if is_seal(&bytes) => return Ok(Occupant::Seal),

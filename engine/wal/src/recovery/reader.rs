@@ -27,7 +27,7 @@ use crate::messages::SliceReadError;
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time for a first attempt. It doubles whenever an attempt uses it up, so that a slow link makes progress too.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initial delay between attempts.
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
