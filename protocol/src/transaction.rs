@@ -52,9 +52,10 @@ pub enum TransactionVersion {
 /// The state of a partition before its leader asked the coordinator whether a transaction includes the partition.
 ///
 /// The transaction can end while the response is in flight. The leader therefore rejects the first batch of the
-/// transaction if the leader epoch has changed or the producer has a marker at or after `log_end_offset`.
+/// transaction if the leader has changed or the producer has a marker at or after `log_end_offset`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VerificationGuard {
+    /// The epoch since which the leader has led without interruption.
     pub leader_epoch: LeaderEpoch,
     pub log_end_offset: Offset,
 }

@@ -142,6 +142,19 @@ impl LeaderState {
         state
     }
 
+    /// Keeps the lag of the followers that were in the ISR in this leader's previous epoch. Each new epoch would
+    /// otherwise give a stalled follower another `replica.lag.time.max.ms`.
+    pub fn inherit_lag(&mut self, previous: &Self) {
+        for follower in &mut self.followers {
+            if let Some(known) = previous.progress(follower.broker)
+                && previous.isr.contains(&follower.broker)
+                && self.isr.contains(&follower.broker)
+            {
+                follower.inherit_lag(known, previous.written_offset);
+            }
+        }
+    }
+
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.leader_epoch
     }

@@ -128,6 +128,11 @@ impl LeaderState {
         self.transfer.take_if(|transfer| transfer.checkpoint.is_some() && transfer.stage != TransferStage::Proposed);
     }
 
+    /// Returns the successor if a transfer to a follower in the ISR is in progress.
+    pub fn in_sync_successor(&self) -> Option<BrokerId> {
+        self.transfer.map(|transfer| transfer.to).filter(|to| *to != self.me && self.isr().contains(to))
+    }
+
     /// Returns the successor if a takeover is in progress.
     pub fn takeover_successor(&self) -> Option<BrokerId> {
         self.transfer.filter(|transfer| transfer.checkpoint.is_some()).map(|transfer| transfer.to)

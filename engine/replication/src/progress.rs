@@ -113,6 +113,12 @@ impl FollowerProgress {
         }
     }
 
+    /// Takes over the lag from `previous`, the follower's progress in the same leader's previous epoch.
+    pub(super) fn inherit_lag(&mut self, previous: &Self, written_offset: Offset) {
+        let has_all = previous.end >= Some(written_offset);
+        self.last_caught_up = if has_all { previous.last_idle_fetch() } else { previous.last_caught_up };
+    }
+
     /// Returns the follower's written offset, or `None` before its first fetch in this leader epoch.
     pub fn end(&self) -> Option<Offset> {
         self.end

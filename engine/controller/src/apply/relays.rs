@@ -10,7 +10,7 @@ use sakia_config::internal_topics::is_internal;
 use sakia_metadata::event::{ConfigsSet, Event};
 use sakia_metadata::image::{ConfigResource, Image, PartitionImage, WAL_ACK, WalAck};
 use sakia_metadata::relay::{RELAY_DEFAULT_FEATURE, RELAY_ENABLE, relays};
-use sakia_protocol::ids::{BrokerId, TopicId, TopicIdPartition};
+use sakia_protocol::ids::{BrokerId, Offset, TopicId, TopicIdPartition};
 
 use super::partitions::partition_changed;
 
@@ -44,17 +44,28 @@ pub(super) fn bump_leader_epochs(image: &Image, events: &mut Vec<Event>) {
         let Some(before) = image.partition(&event.key) else { continue };
         changed.insert(event.key);
         if event.partition.leader_epoch == before.leader_epoch && has_new_route(event.key, before, &event.partition) {
-            event.partition.leader_epoch = before.leader_epoch.next();
+            start_leader_epoch(&mut event.partition);
         }
     }
     for topic in topics.iter().filter_map(|id| image.topic(id)) {
         for (key, before) in topic.keys().zip(&topic.partitions) {
             if !changed.contains(&key) && has_new_route(key, before, before) {
-                let leader_epoch = before.leader_epoch.next();
-                let partition_epoch = before.partition_epoch.next();
-                events.push(partition_changed(key, PartitionImage { leader_epoch, partition_epoch, ..before.clone() }));
+                let mut partition = before.clone();
+                partition.partition_epoch = before.partition_epoch.next();
+                start_leader_epoch(&mut partition);
+                events.push(partition_changed(key, partition));
             }
         }
+    }
+}
+
+fn start_leader_epoch(partition: &mut PartitionImage) {
+    partition.leader_epoch = partition.leader_epoch.next();
+    if partition.wal_ack == WalAck::Replica {
+        // These remain from a cancelled switch to object mode. The leader closes only a WAL epoch of its current leader
+        // epoch, so they would keep their objects for ever.
+        partition.wal_epochs.clear();
+        partition.log_start = Offset::ZERO;
     }
 }
 

@@ -12,7 +12,7 @@ use sakia_io::{Instant, maybe_yield, now, sleep, yield_now};
 use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
+use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::elect_leaders::{
     ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult, TopicPartitions,
 };
@@ -95,7 +95,11 @@ async fn run_elections(controller: &Controller, body: &ElectLeadersRequest) -> R
         };
         match elected {
             Ok((requested, rejected)) => {
-                transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));
+                let image = controller.image();
+                for LeaderTransferRequested { key, to, .. } in requested {
+                    let from = image.partition(&key).and_then(|record| record.leader);
+                    transfer.insert(key, Transfer { key, from, to });
+                }
                 errors.extend(rejected.iter().map(|(index, error)| (keys[*index], map_unknown_topic_id(error))));
             }
             // The request fails as a whole only if there is nothing to audit.
@@ -141,13 +145,21 @@ async fn elect(
     Ok((transfer.collect(), committed.rejected))
 }
 
+/// A requested leadership transfer. It survives a new leader epoch of the same leader.
+struct Transfer {
+    key: TopicIdPartition,
+    from: Option<BrokerId>,
+    to: BrokerId,
+}
+
 async fn wait_for_transfers(
     controller: &Controller,
-    transfer: &BTreeMap<TopicIdPartition, LeaderTransferRequested>,
+    transfer: &BTreeMap<TopicIdPartition, Transfer>,
     deadline: Instant,
 ) {
-    let is_pending = |transfer: &LeaderTransferRequested| {
-        controller.image().partition(&transfer.key).is_some_and(|record| record.leader_epoch == transfer.leader_epoch)
+    let is_pending = |transfer: &Transfer| {
+        transfer.from != Some(transfer.to)
+            && controller.image().partition(&transfer.key).is_some_and(|record| record.leader == transfer.from)
     };
     for transfer in transfer.values() {
         maybe_yield().await;
@@ -198,11 +210,11 @@ pub(super) fn map_unknown_topic_id(error: &CommandError) -> ApiError {
 }
 
 /// Checks that the requested leadership transfer has completed.
-fn check_transferred(image: &Image, transfer: &LeaderTransferRequested) -> Result<(), ApiError> {
+fn check_transferred(image: &Image, transfer: &Transfer) -> Result<(), ApiError> {
     match image.partition(&transfer.key) {
         None => Err(CommandError::UnknownPartition.into()),
         Some(record) if record.leader == Some(transfer.to) => Ok(()),
-        Some(record) if record.leader_epoch == transfer.leader_epoch => {
+        Some(record) if record.leader == transfer.from => {
             let error = "timed out waiting for the current leader to transfer leadership";
             Err(ApiError::with_message(ErrorCode::RequestTimedOut, error))
         }

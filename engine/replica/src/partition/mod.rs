@@ -199,6 +199,11 @@ impl Partition {
         Some(self.leader()?.epoch())
     }
 
+    /// Returns the epoch since which this replica has led without interruption, or `None` if it is not the leader.
+    pub(crate) fn first_leader_epoch(&self) -> Option<LeaderEpoch> {
+        Some(self.leader()?.first_epoch)
+    }
+
     pub fn is_leader_in(&self, epoch: LeaderEpoch) -> bool {
         self.leader_epoch() == Some(epoch)
     }
@@ -255,17 +260,17 @@ impl Partition {
         unindexed.retain(|slice| slice.next > replica.log.log_end_offset());
         replica.report_discarded(unindexed);
 
-        let leader = Leader::start(replica, record, broker_epoch, relay_route::RelayFence::default());
+        let leader = Leader::start(replica, record, broker_epoch);
         self.role_mut().enter(Role::Leader(Box::new(leader)));
         replica.wake_fetches();
     }
 
     /// Starts the leader epoch that follows this replica's own. No other broker has led in between, so the appended
-    /// batches keep waiting for their acknowledgement, as in Kafka, and the unchanged relays keep their requests (R7).
+    /// batches keep waiting for their acknowledgement, as in Kafka (R7).
     fn continue_leadership(&self, record: &PartitionImage, broker_epoch: BrokerEpoch) {
         let replica = &self.replica;
-        let relays = self.role_mut().take_leader().expect("the replica is the leader").relays;
-        let leader = Leader::start(replica, record, broker_epoch, relays);
+        let previous = self.role_mut().take_leader().expect("the replica is the leader");
+        let leader = previous.into_next_epoch(replica, record, broker_epoch);
         self.role_mut().enter(Role::Leader(Box::new(leader)));
         // A smaller ISR may have committed records at once. This also wakes the fetches.
         replica.advance_high_watermark(Some(replica.high_watermark()));
@@ -392,7 +397,7 @@ impl Partition {
     /// Begins to verify that the partition is in a producer's transaction (KIP-890). Returns the guard for its next
     /// batch, or `None` if the transaction is already open in the log. Fails if the producer is fenced.
     pub(crate) fn begin_verification(&self, producer: TxnProducer) -> Result<Option<VerificationGuard>, ErrorCode> {
-        let leader_epoch = self.leader_epoch().ok_or_else(|| self.replica.not_leader_error())?;
+        let leader_epoch = self.first_leader_epoch().ok_or_else(|| self.replica.not_leader_error())?;
         match self.log().with_producers(|producers| producers.has_open_transaction(producer)) {
             Ok(true) => Ok(None),
             Ok(false) => Ok(Some(VerificationGuard { leader_epoch, log_end_offset: self.log().log_end_offset() })),

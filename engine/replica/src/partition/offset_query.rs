@@ -64,11 +64,11 @@ impl OffsetLookup<'_> {
         self.offset_result(None, offset)
     }
 
-    /// Returns whether the high watermark is below the start of the leader epoch. It may then be below the one that the
+    /// Returns whether the high watermark is below the start of the leadership. It may then be below the one that the
     /// previous leader reported, so the results for consumers that depend on it must wait (KIP-207).
     fn is_high_watermark_stale(&self, requester: OffsetRequester) -> bool {
         matches!(requester, OffsetRequester::Consumer(_))
-            && self.partition.leader().is_some_and(|leader| leader.state.high_watermark() < leader.state.epoch_start())
+            && self.partition.leader().is_some_and(|leader| leader.state.high_watermark() < leader.first_offset)
     }
 
     /// Returns the offset below which the requester may see records.

@@ -18,7 +18,7 @@ use sakia_io::{TaskPriority, now, should_yield, spawn, timeout, wall_clock_ms, y
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchProducer, CheckedBatch};
-use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 use sakia_protocol::transaction::TxnProducer;
 use tracing::info;
 
@@ -60,8 +60,8 @@ impl PendingBatch {
 
 struct BlockedBatch {
     pending: PendingBatch,
-    /// The partition's generation when the batch arrived. A later leader must not append the batch (R7).
-    generation: u64,
+    /// The first epoch of the leadership in which the batch arrived. A later one must not append the batch (R7).
+    first_leader_epoch: Option<LeaderEpoch>,
 }
 
 /// The blocked batches of each partition that has any. Every queue has a task, which removes it when it is empty.
@@ -116,7 +116,7 @@ impl ReplicaManager {
             spawn(TaskPriority::Foreground, self.clone().append_blocked_batches(key)).detach();
         }
         pending.produce.start_timer();
-        let blocked = BlockedBatch { pending, generation: partition.generation() };
+        let blocked = BlockedBatch { pending, first_leader_epoch: partition.first_leader_epoch() };
         self.blocked_batches.0.borrow_mut().entry(key).or_default().push_back(blocked);
     }
 
@@ -204,7 +204,7 @@ impl ReplicaManager {
         let pending = &blocked.pending;
         if pending.produce.has_expired() {
             self.reject(pending, PartitionError::code(ErrorCode::RequestTimedOut));
-        } else if blocked.generation != partition.generation() {
+        } else if blocked.first_leader_epoch != partition.first_leader_epoch() {
             self.reject_as_not_leader(pending);
         } else {
             return false;

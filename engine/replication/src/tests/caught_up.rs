@@ -123,3 +123,12 @@ fn slow_follower_eventually_leaves_isr() {
     }
     assert!(dropped.is_some_and(|second| (31..=130).contains(&second)), "{dropped:?}");
 }
+
+#[test]
+fn next_epoch_of_the_same_leader_gives_a_stalled_follower_no_more_time() {
+    let previous = LeaderState::new(leadership(&[OTHER], 5), ms(0));
+    let mut leader = LeaderState::new(leadership(&[OTHER, THIRD], 5), LAG_MAX);
+    leader.inherit_lag(&previous);
+    let proposal = leader.maybe_shrink_isr(LAG_MAX + ms(1)).expect("a follower lags");
+    assert_eq!(proposal.isr, [ME, THIRD].map(|broker| (broker, registration(broker))));
+}

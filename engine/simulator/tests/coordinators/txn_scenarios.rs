@@ -8,10 +8,12 @@ use sakia_protocol::transaction::TransactionVersion;
 
 use crate::checkers::history::History;
 use crate::checkers::txn_checker::Outcome;
+use crate::faults::config_changes::ConfigChange;
 use crate::harness::generator::random_txn_loads;
-use crate::harness::scenario::{Endpoint, Fault};
+use crate::harness::scenario::{Endpoint, Fault, Step};
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 use crate::tests::replication::read_replicas;
+use crate::workloads::relays::RELAY;
 use crate::workloads::txn_workload::{Ending, TxnLoad};
 
 const MS: Duration = Duration::from_millis(1);
@@ -109,6 +111,20 @@ fn marker_of_the_previous_transaction_fails_no_batch() {
     let loads = loads.map(|version| TxnLoad { version, timeout: 10_000 * MS, endings });
     let delay = Fault::Delay(Endpoint::Broker(0), Endpoint::Broker(1), 20 * MS..30 * MS);
     run_without_errors(quiet(2, MinIsr::Two).during(0..5000, &delay), loads.collect());
+}
+
+/// Every change of the address ranges starts a leader epoch, often while a batch waits for its verification (R36).
+#[test]
+fn new_epoch_of_the_same_leader_fails_no_transaction() {
+    let load = TxnLoad { version: TransactionVersion::V1, timeout: 10_000 * MS, endings: &[Ending::Commit] };
+    let delay = Fault::Delay(Endpoint::Broker(0), Endpoint::Broker(1), 20 * MS..30 * MS);
+    let mut builder = quiet(2, MinIsr::Two).broker_config(RELAY, "true").during(0..5000, &delay);
+    let ranges = ["192.168.0.0/24=az1", "192.168.1.0/24=az1"].into_iter().cycle();
+    for (at, ranges) in (500..4500).step_by(300).zip(ranges) {
+        builder = builder
+            .at(at, Step::AlterBrokerConfig(ConfigChange::cluster_default("client.zone.address.ranges", ranges)));
+    }
+    run_without_errors(builder, vec![load; 8]);
 }
 
 #[test]

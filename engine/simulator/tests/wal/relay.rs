@@ -261,6 +261,43 @@ fn route_change_in_one_zone_fails_no_batch_of_another() {
     assert!(leader_epoch(&cluster) >= first_epoch + 2, "the relay of az3 has not left and returned");
 }
 
+/// The route changes before the leader's proposal of its successor reaches the controller.
+#[test]
+fn preferred_election_survives_a_route_change() {
+    let mut cluster = start(vec![vec![1, 2, 3]], &[]);
+    cluster.stop_broker(0);
+    cluster.start_broker(0);
+    checks::wait_full_isr(&cluster, &[(TOPIC.to_owned(), 0)]);
+    cluster.world.run_for(SECOND);
+    cluster.world.network().delay(&cluster.brokers[1].machine, &cluster.controllers[0].machine, 100 * MS..101 * MS);
+    run(&cluster, "app", async |_| {
+        let [elector, admin] = ["elector", "admin"].map(|name| KafkaClient::new(name, &["az3".to_owned()]));
+        assert_eq!(leaders(&admin).await, [Some(2)]);
+        let election = spawn(TaskPriority::Foreground, async move { elector.elect_preferred().await });
+        sleep(50 * MS).await;
+        admin.alter_topic(TOPIC, RELAY, "false").await;
+        let results = election.await.expect("the broker responds");
+        assert!(results.iter().all(|result| result.error_code == 0), "{results:?}");
+        sleep(SECOND).await;
+        assert_eq!(leaders(&admin).await, [Some(1)]);
+    });
+}
+
+/// The high watermark cannot reach the start of the new leader epoch, but it has never gone back either.
+#[test]
+fn end_offset_is_available_after_the_loss_of_a_relay_leaves_too_few_replicas() {
+    let mut cluster = start(vec![vec![1, 2]], &[("min.insync.replicas", "2")]);
+    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
+    cluster.crash_broker(1, Crash::Kill);
+    let kafka = KafkaClient::new("app", &["az1".to_owned()]);
+    run(&cluster, "app", async move |_| {
+        leaders(&kafka).await;
+        assert_eq!(produce(kafka.clone(), 1, 0, numbered(1, 9)).await.error_code, ErrorCode::RequestTimedOut.code());
+        leaders(&kafka).await;
+        assert_eq!(kafka.offset(TOPIC, 0, LATEST).await.ok(), Some(1));
+    });
+}
+
 #[test]
 fn acknowledged_batches_keep_their_order_while_the_zone_of_their_address_changes() {
     check_order_during("app", [&[1, 2, 1], &[1, 2, 1], &[1]], |cluster| {

@@ -60,6 +60,17 @@ fn config_change_starts_a_leader_epoch_only_if_it_changes_a_route() {
 }
 
 #[test]
+fn cancelled_switch_to_object_mode_leaves_no_wal_epoch() {
+    let mut cluster = Cluster::with_brokers(2);
+    cluster.create_with(&[&[1, 2]], &[(RELAY_ENABLE, "true")]);
+    let ack_mode = |value| set_config(ConfigResource::Topic(topic_id(1)), WAL_ACK, value);
+    assert!(bumps(&mut cluster, ack_mode("object")));
+    assert_eq!(cluster.open(0).rejected, []);
+    assert!(bumps(&mut cluster, ack_mode("replica")));
+    assert_eq!(cluster.partition().wal_epochs, []);
+}
+
+#[test]
 fn default_in_the_properties_of_the_leader_enables_relays() {
     let mut cluster = Cluster::with_brokers(2);
     let feature = (RELAY_DEFAULT_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 });

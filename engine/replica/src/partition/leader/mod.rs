@@ -64,6 +64,9 @@ use wal_deliveries::WalDeliveries;
 pub struct Leader {
     /// The ISR, the followers' progress and the high watermark.
     pub(super) state: LeaderState,
+    /// The leader epoch and the log end offset since which this replica has led without interruption.
+    pub(super) first_epoch: LeaderEpoch,
+    pub(super) first_offset: Offset,
     isr: IsrProposer,
     transfers: TransferScheduler,
     /// The number of original replicas while a reassignment is in progress.
@@ -105,13 +108,8 @@ pub(crate) struct ReplicationStatus {
 }
 
 impl Leader {
-    /// Starts a new leader epoch at the end of the log. `relays` is empty unless the leadership continues.
-    pub(super) fn start(
-        replica: &LocalReplica,
-        record: &PartitionImage,
-        broker_epoch: BrokerEpoch,
-        relays: RelayFence,
-    ) -> Self {
+    /// Starts a new leader epoch at the end of the log.
+    pub(super) fn start(replica: &LocalReplica, record: &PartitionImage, broker_epoch: BrokerEpoch) -> Self {
         let log = &replica.log;
         let context = &replica.context;
         let generation = replica.begin_generation();
@@ -138,6 +136,8 @@ impl Leader {
         };
         let mut leader = Self {
             state: LeaderState::new(leadership, clock()),
+            first_epoch: record.leader_epoch,
+            first_offset: log.log_end_offset(),
             isr: IsrProposer::default(),
             replicas_before_reassignment: record.reassignment.as_ref().map(|reassignment| reassignment.original.len()),
             transfers: TransferScheduler::default(),
@@ -151,7 +151,7 @@ impl Leader {
             has_throttled_replica: has_throttled_replica(replica, record),
             read_replicas: ReadReplicaTracker::default(),
             redirects: RedirectTracker::default(),
-            relays,
+            relays: RelayFence::default(),
             mirror: MirrorTracker::default(),
             timestamps: TimestampCache::default(),
         };
@@ -173,6 +173,26 @@ impl Leader {
             "became leader"
         );
         leader
+    }
+
+    /// Starts the leader epoch that directly follows this one, and keeps what only a change of the leader must end.
+    pub(super) fn into_next_epoch(
+        self,
+        replica: &LocalReplica,
+        record: &PartitionImage,
+        broker_epoch: BrokerEpoch,
+    ) -> Self {
+        let mut next = Self::start(replica, record, broker_epoch);
+        next.first_epoch = self.first_epoch;
+        next.first_offset = self.first_offset;
+        next.state.inherit_lag(&self.state);
+        next.relays = self.relays;
+        next.relays.begin_leader_epoch(clock());
+        next.update_relays(replica);
+        if let Some(successor) = self.state.in_sync_successor() {
+            next.transfers.start_to(successor, &mut next.state, replica);
+        }
+        next
     }
 
     pub(crate) fn epoch(&self) -> LeaderEpoch {
@@ -260,7 +280,7 @@ impl Leader {
         let is_unverified =
             matches!(origin, AppendOrigin::Transactional { guard: None, version: TransactionVersion::V1 });
         if !is_unverified || replica.context.metadata.broker_config().current().transactions.verification_enabled {
-            replica.log.check_origin(batch, origin, self.epoch()).map_err(AppendError::Producer)?;
+            replica.log.check_origin(batch, origin, self.first_epoch).map_err(AppendError::Producer)?;
         }
         let appended = if let AppendOrigin::Mirror { previous_crc } = origin {
             self.mirror.append(replica, batch, previous_crc, self.state.leader_epoch(), now_ms)?
@@ -377,9 +397,10 @@ impl Leader {
         }
     }
 
-    /// Starts a transfer that the controller requested. Ignored if the request is for another leader epoch.
+    /// Starts a transfer that the controller requested, unless the request is for an earlier leader epoch. A later
+    /// epoch is about to begin, and either continues the transfer or ends this role.
     pub(crate) fn transfer_leadership(&mut self, replica: &LocalReplica, request: &LeaderTransferRequested) {
-        if request.leader_epoch == self.epoch() {
+        if request.leader_epoch >= self.epoch() {
             self.transfers.start_to(request.to, &mut self.state, replica);
         }
     }
