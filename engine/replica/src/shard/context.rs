@@ -104,6 +104,13 @@ impl ShardContext {
         }
     }
 
+    /// Returns whether the broker has been out of contact with the controller for long enough to have left an ISR,
+    /// through fencing or lag, without having received that change.
+    pub(crate) fn may_have_missed_isr_change(&self) -> bool {
+        let removal_time = self.config.session_timeout.min(self.config.replica.max_lag);
+        self.unfenced_at.get().is_none_or(|unfenced_at| now() >= unfenced_at + removal_time)
+    }
+
     /// Returns a generation that no partition of this shard has had, not even a deleted one with the same key (R7).
     pub(crate) fn next_generation(&self) -> u64 {
         self.last_generation.set(self.last_generation.get() + 1);
