@@ -5,7 +5,7 @@
 //! others download those records before the leader's `expiration` deletes the remote segments.
 //!
 //! Invariant: the result does not depend on who computes it, or when. Local retention has stopped, no replica downloads
-//! below the lowest local log start offset, and a reassignment copies a complete log, so that offset stays the same.
+//! below the lowest local log start offset, and a follower is replaced only by a complete log, so it stays the same.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -57,8 +57,9 @@ pub(crate) async fn local_log_starts(
 ) -> Result<LocalLogStarts, TieringError> {
     let current_record = || service.replicas.with_image(|image| image.partition(&state.key()).cloned());
     let record = current_record().ok_or(TieringError::ConcurrentChange)?;
-    if let Some(broker) = out_of_sync_replica(&record) {
-        return Err(TieringError::ReplicaUnavailable(broker));
+    if let Some(broker) = record.replicas.iter().find(|broker| !record.in_isr(**broker) && !record.is_adding(**broker))
+    {
+        return Err(TieringError::ReplicaUnavailable(*broker));
     }
     let node_id = service.replicas.config.node_id;
     if !record.in_isr(node_id) {
@@ -83,19 +84,24 @@ pub(crate) async fn local_log_starts(
     Ok(LocalLogStarts { lowest, highest: (record.isr.len() == record.replicas.len()).then_some(highest) })
 }
 
-/// Returns a replica that is neither in sync nor being added.
-fn out_of_sync_replica(record: &PartitionImage) -> Option<BrokerId> {
-    record.replicas.iter().copied().find(|broker| !record.in_isr(*broker) && !record.is_adding(*broker))
-}
-
-/// Returns whether this replica must not copy a leader whose local log is incomplete, because it may replace the only
-/// replica that has the earlier records. It does not wait for a download that another replica prevents.
+/// Returns whether this replica must not copy a leader whose local log is incomplete, because it would replace an
+/// in-sync follower, which may have the only copy of the earlier records.
 pub(crate) fn must_wait_for_complete_leader(service: &TieredStorage, state: &TieredPartition) -> bool {
     let is_disabled = state.partition.uses_tiered_storage() && !state.partition.is_tiered();
-    let may_replace = |record: &PartitionImage| {
-        record.is_adding(service.replicas.config.node_id) && out_of_sync_replica(record).is_none()
+    let replaces_follower = |record: &PartitionImage| {
+        let is_removed_follower = |broker: BrokerId| record.is_removing(broker) && record.leader != Some(broker);
+        record.is_adding(service.replicas.config.node_id)
+            && record.isr.iter().any(|member| is_removed_follower(member.broker))
     };
-    is_disabled && service.replicas.with_image(|image| image.partition(&state.key()).is_some_and(may_replace))
+    let must_wait = is_disabled
+        && service.replicas.with_image(|image| image.partition(&state.key()).is_some_and(replaces_follower));
+    if must_wait && !state.has_logged_wait_for_leader.replace(true) {
+        info!(
+            topic = state.topic(), partition = %state.key().partition,
+            "tiered storage was disabled, so the reassignment waits until the leader has downloaded its missing records"
+        );
+    }
+    must_wait
 }
 
 /// Sends ListOffsets to one replica. Returns `None` if that fails.

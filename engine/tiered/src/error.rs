@@ -28,8 +28,8 @@ pub(crate) enum TieringError {
     #[error("broker {0} is out of sync or does not respond, so it is unknown which records it has on its disk")]
     ReplicaUnavailable(BrokerId),
     #[error(
-        "tiered storage has no valid copy of offset {0}, which another replica has on its disk; reassign this replica \
-         while another one leads, or delete the records up to its local log start offset"
+        "tiered storage has no valid copy of offset {0}, which another replica has on its disk; reassign this replica, \
+         or delete the records up to its local log start offset"
     )]
     MissingRemoteRecords(Offset),
     #[error("failed to checkpoint the new log start offset")]

@@ -30,6 +30,7 @@ impl TieredPartitions {
             catalog: RefCell::default(),
             has_leader_task: Cell::default(),
             is_downloading: Cell::default(),
+            has_logged_wait_for_leader: Cell::default(),
             last_orphan_scan: Cell::default(),
             delayed_segment: Cell::default(),
             gap_free_end: Cell::default(),
@@ -78,6 +79,8 @@ pub(crate) struct TieredPartition {
     pub(crate) has_leader_task: Cell<bool>,
     /// Whether a task is downloading records because tiered storage was disabled. A partition has at most one.
     pub(crate) is_downloading: Cell<bool>,
+    /// Whether this new replica has logged that it waits for the download of its leader.
+    pub(crate) has_logged_wait_for_leader: Cell<bool>,
     /// The partition's generation and the time at the end of the last scan for orphaned objects.
     pub(crate) last_orphan_scan: Cell<Option<(u64, Instant)>>,
     /// The base offset of the segment that `remote.copy.lag.*` kept from being copied at the last attempt.

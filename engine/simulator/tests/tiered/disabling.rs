@@ -1,4 +1,4 @@
-//! Disabling tiered storage keeps every record that any replica has on its disk, whoever leads then or later.
+//! Disabling tiered storage keeps every record that any replica has on its disk, whichever replica leads.
 
 use std::time::Duration;
 
