@@ -40,10 +40,20 @@ struct Load {
     value_bytes: usize,
     /// This many partitions have no state in the checkpoints, and have to replay all their records.
     missing_states: i32,
+    /// `memory.wal.download.bytes`, of which recovery caches three quarters.
+    download_bytes: usize,
 }
 
-const SMALL_BATCHES: Load =
-    Load { brokers: 3, shards: 2, partitions: 60, producers: 20, requests: 670, value_bytes: 20, missing_states: 0 };
+const SMALL_BATCHES: Load = Load {
+    brokers: 3,
+    shards: 2,
+    partitions: 60,
+    producers: 20,
+    requests: 670,
+    value_bytes: 20,
+    missing_states: 0,
+    download_bytes: 20 << 20,
+};
 
 #[derive(Debug)]
 struct Cost {
@@ -115,8 +125,7 @@ fn take_over(load: Load) -> Cost {
     let configs = vec![
         ("memory.budget.bytes", "128MiB".to_owned()),
         ("memory.client.state.bytes", "64MiB".to_owned()),
-        // Recovery caches 15 MiB of objects in this pool.
-        ("memory.wal.download.bytes", "20MiB".to_owned()),
+        ("memory.wal.download.bytes", load.download_bytes.to_string()),
     ];
     let spec = ClusterSpec { brokers: load.brokers, shards: load.shards, configs, ..ClusterSpec::default() };
     let mut cluster = Cluster::started(1, &spec);
@@ -185,6 +194,14 @@ fn takeover_finds_the_producers_of_a_log_that_the_checkpoints_omit() {
 fn takeover_of_sixty_busy_partitions_is_quick_and_cheap() {
     let cost = take_over(SMALL_BATCHES);
     assert!(cost.pause < 2 * SECOND && cost.gets_percent <= 230, "{cost:?}");
+}
+
+/// The pool has its default share of the smallest budget.
+#[test]
+#[ignore = "slow"]
+fn takeover_with_the_smallest_default_cache_is_quick_and_cheap() {
+    let cost = take_over(Load { value_bytes: 1000, download_bytes: (128 << 20) / 20, ..SMALL_BATCHES });
+    assert!(cost.pause < 3 * SECOND && cost.gets_percent <= 300, "{cost:?}");
 }
 
 #[test]

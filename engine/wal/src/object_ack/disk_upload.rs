@@ -104,7 +104,8 @@ pub(crate) fn has_gap(mut from: Offset, read: &LogRead) -> bool {
     batches.any(|batch| batch.header.base_offset > std::mem::replace(&mut from, batch.header.next_offset()))
 }
 
-/// Logs a failed read. The read is retried on every maintenance visit, so the message is rate-limited.
+/// Logs a failed read. The read is retried on every maintenance visit, so the message is rate-limited. Records below
+/// the recorded start of the WAL epoch are skipped instead, because they must not block new writes.
 fn read_failed(state: &PartitionWalState, partition: &Partition, error: &dyn Display) -> QueueSpace {
     if let Some(failures) = state.disk_read_errors.record(1, now().as_duration()) {
         error!(
@@ -112,5 +113,11 @@ fn read_failed(state: &PartitionWalState, partition: &Partition, error: &dyn Dis
             "failed to read records from disk for upload to the WAL"
         );
     }
-    QueueSpace::Blocked
+    let wal_epoch = partition.leader().and_then(|leader| leader.wal_epoch());
+    match wal_epoch {
+        Some(epoch) if epoch.enqueued_end < epoch.recorded_start => {
+            skip_deleted_records(partition, epoch.recorded_start)
+        }
+        _ => QueueSpace::Blocked,
+    }
 }

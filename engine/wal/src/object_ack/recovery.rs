@@ -137,8 +137,9 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
         let mut last_logged = String::new();
         let mut backoff = Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         let labels = [partition.topic(), &partition.key().partition.to_string()];
+        let mut restored_end = None;
         while opener.is_still_opening() {
-            if let Err(error) = opener.open().await {
+            if let Err(error) = opener.open(&mut restored_end).await {
                 if matches!(&error, WalRecoveryError::Scan(error) if error.is_data_loss()) {
                     wal.metrics.recovery_blocked.with(&labels).set(1);
                 }
@@ -209,11 +210,18 @@ impl EpochOpener<'_> {
             && replicas.with_image(|image| image.partition(&key).and_then(PartitionImage::current_wal_epoch).is_none())
     }
 
-    async fn open(&self) -> Result<(), WalRecoveryError> {
+    /// Makes one attempt. `restored_end` keeps the result of the recovery, so that a retry requests the same start. The
+    /// controller would take a lower one for a report that lost records have been uploaded again.
+    async fn open(&self, restored_end: &mut Option<Offset>) -> Result<(), WalRecoveryError> {
         self.partition.wait_until_written().await;
-        let start = match self.record.wal_epochs.first() {
-            None => self.first_required_batch().await?,
-            Some(first) => self.restore_log(first.start).await?,
+        let start = match (self.record.wal_epochs.first(), *restored_end) {
+            (None, _) => self.first_required_batch().await?,
+            (Some(_), Some(end)) => end,
+            (Some(first), None) => {
+                let end = self.restore_log(first.start).await?;
+                *restored_end = Some(end);
+                end
+            }
         };
         self.open_at(start).await
     }

@@ -159,6 +159,7 @@ impl Leader {
         leader.relays.begin_leader_epoch(clock());
         leader.update_relays(replica);
         leader.transfers.update(record, leader.is_stream_replaced(replica));
+        leader.transfers.is_repairing_wal = wal_epoch.is_some_and(WalEpochProgress::is_repairing);
         // This may lower the high watermark to the written offset. A stale one must not acknowledge new records.
         replica.reset_high_watermark(leader.state.high_watermark());
         leader.schedule_wal_epoch_backlog(replica);
@@ -213,6 +214,7 @@ impl Leader {
         self.replicas_before_reassignment = record.reassignment.as_ref().map(|ongoing| ongoing.original.len());
         self.wal_epoch = WalEpochProgress::reconcile(self.wal_epoch, record);
         self.transfers.update(record, self.is_stream_replaced(replica));
+        self.transfers.is_repairing_wal = self.wal_epoch.is_some_and(WalEpochProgress::is_repairing);
         let rule = ack_rule(self.wal_epoch, record, &replica.config());
         if rule.description() != self.state.ack_rule().description() {
             let partition = replica.key.partition;

@@ -111,9 +111,14 @@ impl WalEpochProgress {
         self.durable_end.max(self.recorded_start)
     }
 
+    /// Returns whether the WAL epoch in the metadata has yet to include the lost records that the leader uploads again.
+    pub(super) fn is_repairing(self) -> bool {
+        self.start_offset < self.recorded_start
+    }
+
     /// Returns the offset to which the start in the metadata must be lowered, once all records in between are durable.
     pub fn unrecorded_start(self) -> Option<Offset> {
-        let is_uploaded = self.start_offset < self.recorded_start && self.durable_end >= self.recorded_start;
+        let is_uploaded = self.is_repairing() && self.durable_end >= self.recorded_start;
         is_uploaded.then_some(self.start_offset)
     }
 
@@ -154,7 +159,8 @@ impl WalEpochProgress {
         if !is_optional || self.durable_end != self.enqueued_end {
             return QueueSpace::Blocked;
         }
-        *self = Self { start_offset: offset, durable_end: offset, enqueued_end: offset, ..*self };
+        *self =
+            Self { start_offset: offset.max(self.start_offset), durable_end: offset, enqueued_end: offset, ..*self };
         QueueSpace::Available
     }
 }
@@ -180,7 +186,9 @@ impl Leader {
 
     /// Returns the offset below which the bucket has the log, or `None` if acks=all does not wait for the bucket.
     pub fn uploaded_offset(&self) -> Option<Offset> {
-        self.state.ack_rule().uploaded_offset()
+        let uploaded_offset = self.state.ack_rule().uploaded_offset()?;
+        let repairing = self.wal_epoch.filter(|epoch| epoch.is_repairing());
+        Some(repairing.map_or(uploaded_offset, |epoch| epoch.start_offset))
     }
 
     /// Returns whether the broker has abandoned the stream of the WAL epoch, so that no more of it is uploaded (R31).
@@ -343,7 +351,9 @@ impl Leader {
 
     /// See [`WalEpochProgress::skip_to`].
     pub fn skip_deleted_records(&mut self, offset: Offset) -> QueueSpace {
-        self.wal_epoch.as_mut().map_or(QueueSpace::Available, |epoch| epoch.skip_to(offset))
+        let space = self.wal_epoch.as_mut().map_or(QueueSpace::Available, |epoch| epoch.skip_to(offset));
+        self.transfers.is_repairing_wal = self.wal_epoch.is_some_and(WalEpochProgress::is_repairing);
+        space
     }
 
     /// Proposes to switch the ack mode if the bucket or the ISR is ready to take over. `epoch_start` is the start

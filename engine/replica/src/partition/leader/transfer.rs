@@ -39,6 +39,8 @@ pub(super) struct TransferScheduler {
     move_target: Option<BrokerId>,
     /// Whether a move has begun a takeover in this leader epoch. If that fails, the log is copied instead.
     has_tried_move: bool,
+    /// Whether the leader is uploading lost records again, which a successor would not continue (R17).
+    pub(super) is_repairing_wal: bool,
     /// Whether the remote WAL is known to have every record that the log has yet to backfill (R33).
     pub(super) is_backfill_verified: bool,
 }
@@ -138,9 +140,7 @@ impl TransferScheduler {
 
     /// Takes the first step of a transfer that was just started.
     fn begin(&mut self, state: &mut LeaderState, replica: &LocalReplica, now: Duration) {
-        let context = &replica.context;
-        let impairments = context.metadata.with_image(|image| image.impairments_of(context.config.node_id));
-        if impairments.intersects(Impairments::WAL_STREAM) {
+        if is_wal_stream_impaired(replica) {
             state.skip_uploads_in_transfer();
         }
         self.poll(state, replica, now);
@@ -162,6 +162,8 @@ impl TransferScheduler {
         }
         if self.is_stream_replaced {
             state.skip_uploads_in_transfer();
+        } else if self.is_repairing_wal && !is_wal_stream_impaired(replica) {
+            return;
         }
         let Some(proposal) = state.poll_transfer(replica.log.log_end_offset(), now) else { return };
         if let ProposalKind::Leader(LeadershipTransfer { to, end }) = proposal.kind {
@@ -172,6 +174,12 @@ impl TransferScheduler {
         }
         replica.propose(proposal);
     }
+}
+
+fn is_wal_stream_impaired(replica: &LocalReplica) -> bool {
+    let context = &replica.context;
+    let impairments = context.metadata.with_image(|image| image.impairments_of(context.config.node_id));
+    impairments.intersects(Impairments::WAL_STREAM)
 }
 
 /// Starts a takeover, and has the partition visited at once to request the checkpoint. Returns whether it has started.
