@@ -194,6 +194,10 @@ class TestWhileReadsOfOneTopicHang:
         assert time.monotonic() - started >= 0.45
         assert entry["error"] == errors.NONE and not entry["records"]
 
+    def test_waiting_fetch_is_counted_in_the_purgatory(self, cluster):
+        with InstrumentedConsumer(cluster.address(1), "timestamps"):
+            wait_for("the fetch to be in the purgatory", lambda: cluster.purgatory_size("RemoteFetch", 1) == 1, 10)
+
     def test_failed_uploads_are_retried_and_do_not_affect_retention(self, cluster):
         """The last object of every upload of one topic is rejected, and one PUT of another topic hangs."""
 
@@ -314,9 +318,9 @@ class TestWhileReadsOfOneTopicHang:
                 consumer = stack.enter_context(InstrumentedConsumer(cluster.address(2), topic))
                 seconds, requests = consumer.count_requests_while_blocked(scaled(5, gate=3, soak=20))
                 assert requests["Fetch"] <= 20 * seconds
-                wait_for("the fetch to be in the purgatory", lambda: cluster.purgatory_size("RemoteFetch", 2) == 1, 10)
-                # Records on the local disk can be read without the metadata.
                 with cluster.connect(2) as client:
+                    assert client.fetch(topic, 0)["error"] == errors.REPLICA_NOT_AVAILABLE
+                    # Records on the local disk can be read without the metadata.
                     started = time.monotonic()
                     entry = client.fetch(topic, count - 1)
                 assert time.monotonic() - started <= latency_bound(0.3)
@@ -377,7 +381,12 @@ class TestWhileReadsOfOneTopicHang:
 
 
 def test_max_timestamp_is_found_in_tiered_storage(cluster):
-    entry = cluster.list_offset("timestamps", MAX_TIMESTAMP)
+    def look_up():
+        entry = cluster.list_offset("timestamps", MAX_TIMESTAMP)
+        return None if entry["error"] == errors.KAFKA_STORAGE_ERROR else entry
+
+    # The broker remembers for ten seconds that a download has failed while the GETs were hanging.
+    entry = wait_for("the download to be retried", look_up, 20)
     assert (entry["offset"], entry["timestamp"]) == (7, LARGEST_TIMESTAMP)
 
 

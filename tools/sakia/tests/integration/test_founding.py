@@ -25,7 +25,8 @@ class CombinedCluster(EmbeddedBucketCluster):
 @pytest.mark.parametrize("config", [{}, {"cluster.id": "TMJjxJEhhjC2ZEAvfqc95g"}], ids=["random_id", "cluster_id"])
 def test_nodes_on_empty_mount_points_name_the_restore(sandbox, config):
     cluster = CombinedCluster(sandbox, config).start_all()
-    cluster.create_topic("kept", 1)
+    cluster.admin("topic", "create", "kept", "--partitions", 1)
+    cluster.wait_for_topic("kept", 1)
     wait_for("the bucket to be marked", lambda: any("/owners/" in path for path in cluster.bucket_files()), 30)
     for node in cluster.brokers:
         cluster.kill(node)

@@ -266,8 +266,9 @@ def test_disabling_tiering_requires_consent_and_drops_remote_segments(cluster, t
         "remote.storage.enable=false,remote.log.delete.on.disable=true",
     )
     wait_for("the log start offset to advance", lambda: offset_for(tool, "earliest") > 0, 30)
+    # The remote segments remain until every replica has downloaded the records that only others have on their disks.
+    wait_for("the remote segments to be deleted", lambda: offset_for(tool, "latest-tiered") is None, 30)
     assert offset_for(tool, "earliest") == offset_for(tool, "earliest-local")
-    assert offset_for(tool, "latest-tiered") is None
 
 
 def test_tier_status_tolerates_a_truncated_metadata_topic(cluster):
