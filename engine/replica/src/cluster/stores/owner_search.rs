@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
     "{url} shows that cluster {cluster_id} exists, but the controllers have no metadata of it. If their volumes are \
      not mounted, mount them and restart. If all disks are lost, stop all nodes, empty their directories and run \
      `sakia cluster restore`; see docs/operations/restore.md. To create another cluster, give it its own prefix, or \
-     a new cluster.id on every node"
+     a new cluster.id and empty directories on every node"
 )]
 pub struct ClusterExistsError {
     url: String,
