@@ -63,10 +63,11 @@ impl DownloadError {
 }
 
 type GetResult = Result<Bytes, StoreError>;
+type Waiters = Vec<OneshotSender<GetResult>>;
 
 /// The GETs in flight by object and length, each with the other downloads that wait for it.
 #[derive(Default)]
-struct SharedGets(RefCell<BTreeMap<(ObjectReference, u32), Vec<OneshotSender<GetResult>>>>);
+struct SharedGets(RefCell<BTreeMap<(ObjectReference, u32), Waiters>>);
 
 impl SharedGets {
     /// Returns the first `length` bytes of an object. Unless a GET in flight covers them, calls `send` with the length

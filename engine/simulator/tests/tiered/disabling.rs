@@ -82,7 +82,8 @@ impl UnevenReplicas {
         let tp = tp.clone();
         let replicas = brokers.iter().map(|broker| cluster.brokers[*broker].id).collect();
         let reassigning = async move { kafka.reassign(&tp, Some(replicas)).await };
-        assert_eq!(cluster.world.block_on(&cluster.client_machine, 10 * SECOND, reassigning).unwrap(), ErrorCode::None);
+        let code = cluster.world.block_on(&cluster.client_machine, 10 * SECOND, reassigning);
+        assert_eq!(code.expect("the controller responds"), ErrorCode::None);
     }
 
     fn wait_until_reassigned(&self) {
