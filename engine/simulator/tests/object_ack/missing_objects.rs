@@ -39,7 +39,7 @@ fn create(cluster: &Cluster, replicas: i16) -> TopicPartition {
 }
 
 /// Produces at least `records` records with acks=all and returns their values by offset.
-fn write(cluster: &Cluster, tp: &TopicPartition, writer: &str, records: u64) -> BTreeMap<i64, Bytes> {
+pub fn write(cluster: &Cluster, tp: &TopicPartition, writer: &str, records: u64) -> BTreeMap<i64, Bytes> {
     let history = History::new();
     let writing = Workload { records_max: records, ..Workload::steady(tp, writer, Acks::All) };
     let running =

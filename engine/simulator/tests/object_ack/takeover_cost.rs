@@ -16,7 +16,7 @@ use sakia_remote::cost::Verb;
 use sakia_remote::wal::object_ack::stream_checkpoint;
 use usize_cast::IntoUsize;
 
-use super::missing_objects::objects;
+use super::missing_objects::{self, objects};
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::{KafkaClient, ProduceParams, REQUEST_TIMEOUT};
@@ -187,6 +187,39 @@ fn partitions_of_all_shards_share_one_get_per_object() {
 #[test]
 fn takeover_finds_the_producers_of_a_log_that_the_checkpoints_omit() {
     take_over(Load { brokers: 2, partitions: 2, producers: 300, requests: 300, missing_states: 1, ..SMALL_BATCHES });
+}
+
+/// The new leader has a log, so one GET locates the slices of an object and another one downloads them.
+#[test]
+fn gets_do_not_grow_with_the_number_of_leaderships_that_a_replica_has_missed() {
+    let mut cluster = Cluster::started(1, &ClusterSpec { brokers: 3, ..ClusterSpec::default() });
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let creating =
+        async move { kafka.create_assigned_topic(TOPIC, vec![vec![1, 2, 3]], &[("remote.wal.ack", "object")]).await };
+    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    let partitions = [(TOPIC.to_owned(), 0)];
+    missing_objects::write(&cluster, &partitions[0], "first", 100);
+    cluster.stop_broker(2);
+    for (round, replicas) in [[2, 1, 3], [1, 2, 3]].into_iter().cycle().take(10).enumerate() {
+        let kafka = KafkaClient::new("admin", &cluster.hosts()[..2]);
+        let tp = partitions[0].clone();
+        let electing = async move {
+            kafka.reassign(&tp, Some(replicas.to_vec())).await;
+            kafka.elect_preferred().await.expect("the controller responds");
+        };
+        cluster.world.block_on(&cluster.client_machine, MINUTE, electing).expect("the election timed out");
+        missing_objects::write(&cluster, &partitions[0], &format!("w{round}"), 100);
+        assert_eq!(cluster.brokers[checks::leader_of(&cluster, &partitions[0])].id, replicas[0]);
+    }
+    let acknowledged = checks::high_watermarks(&cluster, &partitions);
+
+    cluster.crash_broker(0, Crash::Kill);
+    cluster.crash_broker(1, Crash::Kill);
+    assert!(cluster.poll_until(MINUTE, || cluster.controllers[0].metric(FENCED_BROKERS, "") == 3));
+    cluster.request_checker.reset();
+    cluster.start_broker(2);
+    assert_eq!(checks::high_watermarks(&cluster, &partitions), acknowledged);
+    cluster.request_checker.check();
 }
 
 #[test]

@@ -100,15 +100,15 @@ enum ReplayDepth {
 
 impl ReplayGroup {
     fn of(request: &ReplayRequest, depth: ReplayDepth) -> Self {
-        let streams: Vec<StreamKey> = plan_replays(0, request).into_iter().map(|((stream, _), _)| stream).collect();
+        let streams: Vec<StreamKey> = plan_replays(0, request).into_iter().map(|(stream, ..)| stream).collect();
         let buckets = streams.iter().map(|stream| stream.bucket).collect();
         Self { buckets, last_stream: streams.last().copied(), range: request.range, policy: request.on_missing, depth }
     }
 }
 
-/// Identifies one pass over a stream. A broker may lead a partition several times, so the number tells which of the
-/// partition's WAL epochs in that stream the pass reads.
-type PassKey = (StreamKey, usize);
+/// A partition, and the position of one of its WAL epochs. A stream has several WAL epochs of a partition if its broker
+/// has led that partition several times.
+type EpochKey = (TopicIdPartition, usize);
 
 /// The log states in the latest checkpoint of each stream that a batch has read so far.
 type CheckpointCache = BTreeMap<StreamKey, Result<LogStates, WalReadError>>;
@@ -116,9 +116,9 @@ type CheckpointCache = BTreeMap<StreamKey, Result<LogStates, WalReadError>>;
 struct EpochReplay {
     /// The position of the request in its batch.
     request_index: usize,
-    /// The position of the WAL epoch among the partition's epochs.
-    epoch_index: usize,
     first_object: u64,
+    /// The first object of the partition's next WAL epoch in the same stream, if there is one.
+    below_object: Option<u64>,
     /// Objects below this number may have been garbage collected.
     floor: u64,
     /// Whether the end offset of the epoch is still unknown, so that its stream must be sealed.
@@ -163,8 +163,8 @@ impl EpochReplay {
     }
 }
 
-/// The WAL epochs that one pass reads, at most one per partition.
-type EpochReplays = BTreeMap<TopicIdPartition, EpochReplay>;
+/// The WAL epochs that one pass over a stream reads.
+type EpochReplays = BTreeMap<EpochKey, EpochReplay>;
 
 /// An object or a seal in the listing of a sequenced stream.
 pub(crate) struct StreamEntry {
@@ -230,28 +230,28 @@ impl WalReplayer {
 
     async fn replay_batch(self: &Rc<Self>, requests: Vec<ReplayRequest>, group: &ReplayGroup) {
         let mut unfinished = BTreeSet::new();
-        let mut passes: BTreeMap<PassKey, EpochReplays> = BTreeMap::new();
+        let mut passes: BTreeMap<StreamKey, EpochReplays> = BTreeMap::new();
         for (index, request) in requests.iter().enumerate() {
-            for (pass, replay) in plan_replays(index, request) {
-                passes.entry(pass).or_default().insert(request.key, replay);
+            for (stream, key, replay) in plan_replays(index, request) {
+                passes.entry(stream).or_default().insert(key, replay);
             }
         }
         let mut results: Vec<Result<BTreeMap<usize, WalEpochScanResult>, WalReadError>> =
             requests.iter().map(|_| Ok(BTreeMap::new())).collect();
-        for ((stream, _), mut replays) in passes {
+        for (stream, mut replays) in passes {
             let mut pending = replays.keys().copied().collect();
             let status = match stream.locate(&self.context) {
                 Ok(stream) => self.replay_stream(&stream, &mut replays, &mut pending, group).await,
                 Err(error) => Err(error),
             };
-            for (key, replay) in replays {
-                // An unreadable object does not concern the partitions whose slices are all in newer objects.
+            for (key @ (_, epoch_index), replay) in replays {
+                // An unreadable object does not concern the WAL epochs whose slices are all in newer objects.
                 let status = if pending.contains(&key) { status.clone() } else { Ok(ScanControl::Stop) };
                 if status == Ok(ScanControl::Continue) {
                     unfinished.insert(replay.request_index);
                     continue;
                 }
-                let EpochReplay { request_index, epoch_index, .. } = replay;
+                let request_index = replay.request_index;
                 match (status.and_then(|_| replay.finish(group.policy)), &mut results[request_index]) {
                     (Ok(epoch), Ok(epochs)) => drop(epochs.insert(epoch_index, epoch)),
                     (Err(error), result) => *result = Err(error),
@@ -287,7 +287,7 @@ impl WalReplayer {
         checkpoints: &mut CheckpointCache,
     ) -> Result<Option<LogState>, WalReadError> {
         // The bucket of a WAL epoch without missing records may be unavailable.
-        for ((stream, _), _) in plan_replays(0, request).into_iter().rev() {
+        for (stream, ..) in plan_replays(0, request).into_iter().rev() {
             let states = match checkpoints.entry(stream) {
                 Entry::Occupied(cached) => cached.into_mut(),
                 Entry::Vacant(entry) => {
@@ -304,14 +304,14 @@ impl WalReplayer {
     }
 
     /// Seals the stream if necessary, then reads its objects from newest to oldest until no WAL epoch can have more
-    /// slices in older objects. A partition is removed from `pending` as soon as all its slices have been found.
+    /// slices in older objects. A WAL epoch is removed from `pending` as soon as all its slices have been found.
     ///
-    /// Returns [`ScanControl::Continue`] if the pending partitions need objects beyond the depth of the group.
+    /// Returns [`ScanControl::Continue`] if the pending WAL epochs need objects beyond the depth of the group.
     async fn replay_stream(
         &self,
         stream: &StreamLocation,
         replays: &mut EpochReplays,
-        pending: &mut BTreeSet<TopicIdPartition>,
+        pending: &mut BTreeSet<EpochKey>,
         &ReplayGroup { policy, depth, .. }: &ReplayGroup,
     ) -> Result<ScanControl, WalReadError> {
         let started_at = now();
@@ -350,14 +350,14 @@ impl WalReplayer {
         }
 
         // Read older objects. A partition that is absent from the checkpoint has no slices in them.
-        pending.retain(|key| {
-            let (Some(replay), Some(last)) = (replays.get_mut(key), last_slices.get(key)) else { return false };
+        pending.retain(|key @ (partition, _)| {
+            let (Some(replay), Some(last)) = (replays.get_mut(key), last_slices.get(partition)) else { return false };
             // A slice from before the WAL epoch may reach beyond its start, if a transfer abandoned the upload.
             last.object >= replay.first_object && replay.scan.extend_to(last.end) == ScanControl::Continue
         });
-        let newest_of = |key: &TopicIdPartition| {
+        let newest_of = |key @ (partition, _): &EpochKey| {
             let replay = replays.get(key)?;
-            let last = last_slices.get(key)?;
+            let last = last_slices.get(partition)?;
             Some(newest_object_to_read(last.object, &stream.space, stream.id, replay.resume_at.as_ref()))
         };
         let mut below = pending.iter().filter_map(newest_of).max().map_or(0, |newest| newest + 1);
@@ -369,11 +369,11 @@ impl WalReplayer {
             let from = below.saturating_sub(u64::from_usize(LIST_KEYS_MAX)).max(lowest);
             let page = stream.list(from..below).await?;
             let first = page.first().map_or(below, |entry| entry.number);
-            let has_gap = sealed_at.is_some() && first > from.max(floor);
             objects += stream.read_heads(page, replays, pending).await?;
-            if has_gap && !pending.is_empty() {
-                handle_missing(policy, MissingData::Objects { prefix: stream.prefix(), from, to: first })?;
-                break;
+            // Garbage collection cannot explain a gap above the floor.
+            if sealed_at.is_some() && first > from.max(floor) {
+                let missing = MissingData::Objects { prefix: stream.prefix(), from, to: first };
+                mark_lost(replays, pending, from.max(floor)..first, &missing);
             }
             if first > from && stream.has_nothing_below(first).await? {
                 // Garbage collection has deleted all older objects.
@@ -383,7 +383,7 @@ impl WalReplayer {
             below = from;
         }
         let elapsed = now() - started_at;
-        info!(stream = stream.prefix(), partitions = replays.len(), objects, ?elapsed, "finished WAL recovery scan");
+        info!(stream = stream.prefix(), wal_epochs = replays.len(), objects, ?elapsed, "finished WAL recovery scan");
         Ok(ScanControl::Stop)
     }
 
@@ -435,15 +435,15 @@ impl StreamLocation {
         Ok(verify(label, self.bucket.index)?)
     }
 
-    /// Reads the heads of `entries` from newest to oldest, and removes partitions from `pending` as they complete.
+    /// Reads the heads of `entries` from newest to oldest, and removes WAL epochs from `pending` as they complete.
     /// Returns the number of heads read.
     async fn read_heads(
         &self,
         entries: Vec<StreamEntry>,
         replays: &mut EpochReplays,
-        pending: &mut BTreeSet<TopicIdPartition>,
+        pending: &mut BTreeSet<EpochKey>,
     ) -> Result<usize, WalReadError> {
-        let partitions = Rc::new(pending.clone());
+        let partitions: Rc<BTreeSet<_>> = Rc::new(pending.iter().map(|(partition, _)| *partition).collect());
         let needs_records = pending.iter().any(|key| replays[key].needs_records);
         let extent = if needs_records { ReadExtent::WholeIfCacheable } else { ReadExtent::Head };
         let reads = entries.into_iter().rev().map(|StreamEntry { number, length }| {
@@ -470,24 +470,19 @@ impl StreamLocation {
                     if !std::mem::replace(&mut has_logged, true) {
                         warn!(reason = %missing, "a WAL object is lost; recovering the logs that do not need it");
                     }
-                    for (_, replay) in replays
-                        .iter_mut()
-                        .filter(|(key, replay)| pending.contains(key) && number >= replay.first_object)
-                    {
-                        replay.lost.get_or_insert_with(|| missing.clone());
-                        replay.is_end_lost |= replay.is_end_unknown;
-                    }
+                    mark_lost(replays, pending, number..number + 1, &missing);
                     Vec::new()
                 }
             };
             for (index, header) in slices {
-                let replay = replays.get_mut(&header.key).expect("slices are filtered by the pending partitions");
-                if !pending.contains(&header.key) || number < replay.first_object {
-                    continue;
-                }
-                replay.is_end_unknown = false;
-                if replay.scan.offer(&object, index, &header) == ScanControl::Stop {
-                    complete.push(header.key);
+                for (key, replay) in replays.range_mut((header.key, 0)..=(header.key, usize::MAX)) {
+                    if !pending.contains(key) || number < replay.first_object {
+                        continue;
+                    }
+                    replay.is_end_unknown = false;
+                    if replay.scan.offer(&object, index, &header) == ScanControl::Stop {
+                        complete.push(*key);
+                    }
                 }
             }
             // An object can have several slices of a partition, and lists the oldest one first.
@@ -611,7 +606,17 @@ impl StreamLocation {
     }
 }
 
-fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<TopicIdPartition>) {
+/// Records the loss of `objects` in the pending WAL epochs that may have had slices in them.
+fn mark_lost(replays: &mut EpochReplays, pending: &BTreeSet<EpochKey>, objects: Range<u64>, missing: &MissingData) {
+    for (_, replay) in replays.iter_mut().filter(|(key, _)| pending.contains(key)) {
+        if replay.first_object < objects.end && replay.below_object.is_none_or(|below| objects.start < below) {
+            replay.lost.get_or_insert_with(|| missing.clone());
+            replay.is_end_lost |= replay.is_end_unknown;
+        }
+    }
+}
+
+fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<EpochKey>) {
     for (_, replay) in replays.iter_mut().filter(|(key, replay)| replay.may_be_tiered && pending.contains(key)) {
         replay.scan.mark_older_deleted();
     }
@@ -653,20 +658,18 @@ fn request_deadline() -> Instant {
 }
 
 /// Plans a replay for each WAL epoch of the request that extends beyond the request's start offset.
-fn plan_replays(request_index: usize, request: &ReplayRequest) -> Vec<(PassKey, EpochReplay)> {
-    let mut replays: Vec<(PassKey, EpochReplay)> = Vec::new();
+fn plan_replays(request_index: usize, request: &ReplayRequest) -> Vec<(StreamKey, EpochKey, EpochReplay)> {
+    let mut replays = Vec::new();
     for (epoch_index, epoch) in request.wal_epochs.iter().enumerate() {
         let end = epoch.end.or_else(|| request.wal_epochs.get(epoch_index + 1).map(|next| next.start));
         if end.is_some_and(|end| end <= request.from) {
             continue;
         }
-        let stream = StreamKey::of(epoch);
-        let earlier_passes = replays.iter().filter(|((other, _), _)| other.id == stream.id).count();
         let range = ScanRange { start: epoch.start, below: end, from: request.from };
         let replay = EpochReplay {
             request_index,
-            epoch_index,
             first_object: epoch.first_object,
+            below_object: next_first_object(&request.wal_epochs, epoch_index),
             floor: if end.is_none() { request.floor } else { 0 },
             needs_seal: end.is_none(),
             may_be_tiered: request.may_be_tiered,
@@ -678,9 +681,16 @@ fn plan_replays(request_index: usize, request: &ReplayRequest) -> Vec<(PassKey, 
             lost: None,
             is_end_lost: false,
         };
-        replays.push(((stream, earlier_passes), replay));
+        replays.push((StreamKey::of(epoch), (request.key, epoch_index), replay));
     }
     replays
+}
+
+/// Returns the first object of the WAL epoch that follows the one at `index` in the same stream.
+pub(super) fn next_first_object(wal_epochs: &[WalEpoch], index: usize) -> Option<u64> {
+    let stream = StreamKey::of(&wal_epochs[index]);
+    let next = wal_epochs[index + 1..].iter().find(|later| StreamKey::of(later) == stream)?;
+    Some(next.first_object)
 }
 
 /// Returns the number of the newest object that needs to be read, given that object `last` holds the partition's last

@@ -32,7 +32,7 @@ use sakia_replica::partition::remote_reader::RemoteAuxState;
 use tracing::{debug, info, warn};
 use usize_cast::IntoUsize;
 
-use super::replay::StreamKey;
+use super::replay::next_first_object;
 use crate::messages::{BackfillChunk, BackfillRequest, CombinerMessage};
 use crate::recovery::{MissingData, WalReadError};
 use crate::service::{PartitionWalState, RemoteWal};
@@ -337,9 +337,7 @@ impl BackfillTask {
 /// Returns the WAL epoch of the record before offset `end`, and the first object of the next one in the same stream.
 fn newest_below(wal_epochs: &[WalEpoch], end: Offset) -> Option<(WalEpoch, Option<u64>)> {
     let index = wal_epochs.iter().rposition(|epoch| epoch.start < end)?;
-    let found = wal_epochs[index];
-    let next = wal_epochs[index + 1..].iter().find(|later| StreamKey::of(later) == StreamKey::of(&found));
-    Some((found, next.map(|next| next.first_object)))
+    Some((wal_epochs[index], next_first_object(wal_epochs, index)))
 }
 
 /// Returns the WAL epochs as they would be if the log ended at `end`.
