@@ -52,6 +52,8 @@ pub(crate) struct BrokerHealth {
     /// The brokers that were active within the session timeout and are not stalled, except read replicas.
     responsive: BTreeMap<BrokerId, ResponsiveBroker>,
     isolated: BTreeSet<BrokerId>,
+    /// The latest time at which an isolated broker blocked no writes.
+    harmless_at: BTreeMap<BrokerId, Duration>,
     next_search: Duration,
 }
 
@@ -71,7 +73,13 @@ struct Outage {
 
 impl BrokerHealth {
     pub(crate) fn new(session_timeout: Duration) -> Self {
-        Self { session_timeout, responsive: BTreeMap::new(), isolated: BTreeSet::new(), next_search: Duration::ZERO }
+        Self {
+            session_timeout,
+            responsive: BTreeMap::new(),
+            isolated: BTreeSet::new(),
+            harmless_at: BTreeMap::new(),
+            next_search: Duration::ZERO,
+        }
     }
 
     /// Records a heartbeat of `registration`.
@@ -87,6 +95,7 @@ impl BrokerHealth {
             self.next_search = now + SEARCH_INTERVAL;
             self.responsive.retain(|_, known| now - known.heartbeats.end < self.session_timeout);
             self.isolated = self.find_isolated(image);
+            self.harmless_at.retain(|broker, _| self.isolated.contains(broker));
         }
         let fence_after = self.session_timeout.max(FENCE_AFTER_MIN);
         if let Some(stall) = report.stall {
@@ -101,11 +110,18 @@ impl BrokerHealth {
         if !self.isolated.contains(&broker) {
             return Assessment::default();
         }
+        // When a link returns, a follower may rejoin the ISR before it has withdrawn its report. The time therefore
+        // counts only while writes depend on the link.
+        if !self.blocks_writes(image, broker, Duration::ZERO, |_| true) {
+            self.harmless_at.insert(broker, now);
+        }
+        let duration = fence_after - REPORT_DELAY;
         // The broker is unfenced again by its next heartbeat. From then on, the impairment keeps it from being elected,
         // so the metadata must have that first.
         let must_be_fenced = registration.is_active()
             && image.impairments_of(broker).intersects(Impairments::ISOLATED)
-            && self.blocks_writes(image, broker, fence_after - REPORT_DELAY);
+            && self.harmless_at.get(&broker).is_none_or(|at| now >= *at + duration)
+            && self.blocks_writes(image, broker, duration, |peer| can_lead(image, peer));
         Assessment { impairments: Impairments::ISOLATED, must_be_fenced }
     }
 
@@ -194,21 +210,28 @@ impl BrokerHealth {
     }
 
     /// Returns whether acks=all writes wait for a link that has been broken for `duration`, between the isolated
-    /// `broker` and a replica that could continue without it.
-    fn blocks_writes(&self, image: &Image, broker: BrokerId, duration: Duration) -> bool {
-        let can_lead = |other: BrokerId| {
-            image.brokers.get(&other).is_some_and(BrokerImage::is_active)
-                && image.impairments_of(other).handicap(WalAck::Replica, false) == Handicap::None
-        };
+    /// `broker` and a replica that has all committed records and passes `filter`.
+    fn blocks_writes(
+        &self,
+        image: &Image,
+        broker: BrokerId,
+        duration: Duration,
+        filter: impl Fn(BrokerId) -> bool,
+    ) -> bool {
         let is_blocked = |partition: &PartitionImage| match partition.leader {
             Some(leader) if leader == broker => partition.replicas.iter().any(|&follower| {
-                may_succeed(partition, follower) && self.is_cut_off(follower, broker, duration) && can_lead(follower)
+                may_succeed(partition, follower) && self.is_cut_off(follower, broker, duration) && filter(follower)
             }),
-            Some(leader) => partition.in_isr(broker) && self.is_cut_off(broker, leader, duration) && can_lead(leader),
+            Some(leader) => partition.in_isr(broker) && self.is_cut_off(broker, leader, duration) && filter(leader),
             None => false,
         };
         image.partitions().any(|(_, partition)| partition.wal_ack == WalAck::Replica && is_blocked(partition))
     }
+}
+
+fn can_lead(image: &Image, broker: BrokerId) -> bool {
+    image.brokers.get(&broker).is_some_and(BrokerImage::is_active)
+        && image.impairments_of(broker).handicap(WalAck::Replica, false) == Handicap::None
 }
 
 /// Returns whether `replica` would be elected if the leader were fenced. One that has crashed would wait for it (R3).

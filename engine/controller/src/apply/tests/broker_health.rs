@@ -21,6 +21,10 @@ struct Faults<'a> {
     stalls: &'a [(i32, u64, u64)],
     /// The brokers that stop sending heartbeats after a second.
     dead: &'a [i32],
+    /// The time at which all brokers rejoin the ISR of the first partition.
+    rejoined_at: Option<Duration>,
+    /// The time from which the broken links are no longer reported.
+    withdrawn_at: Option<Duration>,
 }
 
 fn cluster_with(assignments: &[&[i32]]) -> Cluster {
@@ -43,6 +47,12 @@ fn fenced_brokers(cluster: &mut Cluster, faults: &Faults<'_>) -> Vec<i32> {
         for (_, partition) in cluster.image.partitions().filter(|(_, it)| step > 4 && it.replicas.contains(&id(broker)))
         {
             unreachable_leaders.extend(partition.leader.filter(|it| faults.broken_links.contains(&(broker, it.get()))));
+        }
+        if faults.withdrawn_at.is_some_and(|at| now >= at) {
+            unreachable_leaders.clear();
+        }
+        if broker == 1 && faults.rejoined_at == Some(HEARTBEAT_INTERVAL * step) {
+            cluster.apply(cluster.change(&[1, 2, 3])).unwrap();
         }
         let stall = faults.stalls.iter().find(|it| it.0 == broker && (it.1 + 3..it.2).contains(&now.as_secs()));
         let stall = stall.map(|it| now - Duration::from_secs(it.1));
@@ -119,6 +129,19 @@ fn leader_stays_if_its_follower_is_isolated_or_dead() {
     let faults = Faults { broken_links: &[(1, 2), (1, 3)], dead: &[2, 3], ..Faults::default() };
     let mut cluster = cluster_with(EVERY_BROKER_LEADS);
     assert!(fenced_brokers(&mut cluster, &faults).is_empty() && cluster.image.impairments.is_empty());
+}
+
+#[test]
+fn follower_that_rejoins_the_isr_is_fenced_again_only_if_it_keeps_reporting_its_leader() {
+    for (withdrawn_at, expected) in [(32, vec![2]), (50, vec![2, 2])] {
+        let faults = Faults {
+            broken_links: &[(2, 1)],
+            rejoined_at: Some(Duration::from_secs(30)),
+            withdrawn_at: Some(Duration::from_secs(withdrawn_at)),
+            ..Faults::default()
+        };
+        assert_eq!(fenced_brokers(&mut cluster_with(&[&[1, 2, 3]]), &faults), expected);
+    }
 }
 
 #[test]
