@@ -529,7 +529,7 @@ mutation_tests! {
 
     detects_eviction_of_active_producers:
         EvictActiveProducers within 4 seeds of Seeds(has_large_producer_state),
-        expected_failures ["duplicated or reordered"];
+        expected_failures ["duplicated or reordered", BATCH_LOST];
 
     detects_unlink_under_write_lock:
         UnlinkUnderWriteLock within 4 seeds of Seeds(has_old_logs_and_slow_deletions),

@@ -402,13 +402,15 @@ pub fn move_waits_for_the_backfill_of_its_leader() {
     fixture.write(600);
     fixture.world.run_for(15 * SECOND);
     fixture.bucket.change_faults(|faults| faults.extra_latency = Duration::from_millis(300));
-    fixture.tier.cluster.crash_broker(0, Crash::PowerLoss);
+    fixture.tier.cluster.crash_broker(0, Crash::Kill);
     fixture.world.run_for(2 * SECOND);
     assert!(fixture.tier.offset(EARLIEST_LOCAL) > 100, "the backfill should be in progress");
+    fixture.bucket.change_faults(|faults| faults.extra_latency = 3 * SECOND / 2);
     let leader = checks::leader_of(&fixture, &fixture.partitions[0]);
     let [kept, added] = [leader, 3 - leader].map(|number| fixture.brokers[number].id);
     fixture.reassign(&fixture.partitions[0], &[added, kept]);
     fixture.world.run_for(2 * SECOND);
+    assert!(fixture.tier.offset(EARLIEST_LOCAL) > 100, "the backfill should outlast the new replica's first fetch");
     fixture.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
     fixture.wait_for_moves();
     fixture.move_to(&[added]);
