@@ -309,8 +309,15 @@ impl ProducerState {
 
     /// Returns whether this base sequence, or a later one, has been recorded for the producer in the same epoch.
     pub fn has_sequence(&self, producer: BatchProducer) -> bool {
-        let known = self.producer(producer.id).filter(|known| known.epoch == producer.epoch);
-        let last = known.and_then(|known| known.window.last().map(|last| last.last_sequence));
+        self.has_sequence_below(producer, Offset::new(i64::MAX))
+    }
+
+    /// Like [`Self::has_sequence`], but considers only the remembered batches below offset `end`.
+    pub fn has_sequence_below(&self, producer: BatchProducer, end: Offset) -> bool {
+        let Some(known) = self.producer(producer.id).filter(|known| known.epoch == producer.epoch) else {
+            return false;
+        };
+        let last = known.window.iter().rfind(|batch| batch.last_offset < end).map(|batch| batch.last_sequence);
         last.zip(producer.base_sequence).is_some_and(|(last, sequence)| is_at_or_after(last, sequence))
     }
 
@@ -518,6 +525,8 @@ mod tests {
         let past =
             [sent(3, 0), sent(3, 95), sent(3, 99), sent(3, 100), sent(4, 0)].map(|sent| ten().has_sequence(sent));
         assert_eq!(past, [true, true, true, false, false]);
+        let last_offset = ten().producer(ProducerId::new(5)).unwrap().last_offset().unwrap();
+        assert_eq!([89, 90].map(|sequence| ten().has_sequence_below(sent(3, sequence), last_offset)), [true, false]);
     }
 
     #[test]

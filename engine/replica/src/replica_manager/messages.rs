@@ -35,6 +35,8 @@ pub enum ReplicaMessage {
     BeginVerification { batches: Vec<TxnBatch>, reply: OneshotSender<Vec<VerificationResult>> },
     /// Reports that a batch failed verification, so that its producer's later batches cannot overtake its retry.
     VerificationFailed { batch: TxnBatch, code: ErrorCode },
+    /// Asks whether the producer's record with this base sequence is below the local replica's high watermark.
+    IsSequenceCommitted { key: TopicIdPartition, producer: BatchProducer, reply: OneshotSender<bool> },
     /// Lists the producers of a partition.
     DescribeProducers { key: TopicIdPartition, reply: OneshotSender<Result<ProducerState, ErrorCode>> },
     /// Reports the state of a mirror to the leader of a partition.

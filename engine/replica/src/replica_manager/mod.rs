@@ -308,6 +308,13 @@ impl ReplicaManager {
                 drop(reply.send(batches.into_iter().map(|batch| self.begin_local_verification(batch)).collect()));
             }
             ReplicaMessage::VerificationFailed { batch, code } => self.on_verification_failed(batch, code),
+            ReplicaMessage::IsSequenceCommitted { key, producer, reply } => {
+                let is_committed = self.partition(&key).is_some_and(|partition| {
+                    let end = partition.high_watermark();
+                    partition.log().with_producers(|producers| producers.has_sequence_below(producer, end))
+                });
+                let _ = reply.send(is_committed);
+            }
             ReplicaMessage::DescribeProducers { key, reply } => {
                 let partition = self.logs.partition_or_error(&key);
                 drop(reply.send(partition.map(|partition| partition.log().producers())));

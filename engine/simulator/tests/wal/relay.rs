@@ -651,6 +651,29 @@ pub fn batch_does_not_overtake_one_that_failed_with_an_earlier_session() {
     }
 }
 
+#[test]
+fn returning_relay_does_not_wait_for_a_batch_that_was_retried_on_another_route() {
+    let cluster = start(vec![vec![1, 2], vec![1, 2]], &[]);
+    run(&cluster, "app,az=az2", async |kafka| {
+        let (producer, _) = kafka.producer_id().await.expect("the broker responds");
+        leaders(&kafka).await;
+        for partition in [0, 1] {
+            let send = async |to, sequence| {
+                let response = produce(kafka.clone(), to, partition, idempotent(producer, sequence)).await;
+                ErrorCode::from_wire(response.error_code)
+            };
+            kafka.alter_topic(TOPIC, RELAY, "false").await;
+            sleep(200 * MS).await;
+            assert_eq!(send(2, 0).await, ErrorCode::NotLeaderOrFollower);
+            assert_eq!(send(1, 0).await, ErrorCode::None);
+            kafka.alter_topic(TOPIC, RELAY, "true").await;
+            sleep(200 * MS).await;
+            assert_eq!(send(2, 2).await, ErrorCode::NotLeaderOrFollower, "its predecessor is missing");
+            assert_eq!(send(2, 1).await, ErrorCode::None);
+        }
+    });
+}
+
 /// Their producer has given up on the batches, and may have written newer values of their keys since.
 #[test]
 fn batches_that_a_suspended_relay_has_or_finds_are_rejected() {

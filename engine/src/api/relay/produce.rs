@@ -126,6 +126,9 @@ impl RelayedProduce {
             let Candidate { request_index, key, .. } = candidate;
             let header = BatchHeader::parse(&candidate.records).ok();
             let producer = header.and_then(|header| header.producer);
+            if let Some(producer) = producer {
+                context.relay.clear_stale_rejection(key, producer).await;
+            }
             let route = destination.route();
             let mut error = connection.begin(&context.relay, key, producer, route);
             if let (None, Destination::Leader(session)) = (error, destination) {

@@ -35,12 +35,15 @@ use sakia_config::TopicConfig;
 use sakia_io::{
     Instant, LogRateLimiter, OneshotReceiver, OneshotSender, Sender, TaskPriority, now, oneshot, spawn, timeout,
 };
+use sakia_log::producers::is_at_or_after;
 use sakia_metadata::image::TopicImage;
 use sakia_metadata::relay::is_relay;
 use sakia_metrics::{Counter, Counters, Gauges, declare_metrics, metric};
+use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_replica::partition::messages::ReplicationPath;
 use sakia_replica::partition::relay_route::{self, RelayStamp};
+use sakia_replica::replica_manager::messages::ReplicaMessage;
 use sakia_replica::replica_manager::{PeerPool, ProducerOrderGuard, ReplicaManager};
 use tracing::warn;
 
@@ -215,6 +218,25 @@ impl Relay {
         self.metrics.relay.session_failures.increment();
         if let Some(failures) = self.failure_log.record_for(leader, 1, now().as_duration()) {
             warn!(%leader, %error, failures, "relay session failed; clients retry their pending requests");
+        }
+    }
+
+    /// Stops waiting for the retry of a rejected batch if every record before this later batch is committed. That is
+    /// the case if the producer has retried on another route, and this broker has since become its relay again.
+    pub async fn clear_stale_rejection(&self, key: TopicIdPartition, batch: BatchProducer) {
+        let Some(sequence) = batch.base_sequence else { return };
+        if self.producer_order.check(key, Some(batch), now(), |_| false).is_none() {
+            return;
+        }
+        let previous = if sequence > 0 { sequence - 1 } else { i32::MAX };
+        let producer = BatchProducer { base_sequence: Some(previous), ..batch };
+        let message = |reply| ReplicaMessage::IsSequenceCommitted { key, producer, reply };
+        let response = self.replicas.send_to_owner(key, message).await;
+        if response.await == Some(true) {
+            // A later batch may have been rejected on another connection in the meantime.
+            let is_committed =
+                |rejected: BatchProducer| rejected.base_sequence.is_some_and(|first| is_at_or_after(previous, first));
+            self.producer_order.check(key, Some(batch), now(), is_committed);
         }
     }
 
