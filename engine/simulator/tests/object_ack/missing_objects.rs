@@ -23,6 +23,7 @@ use crate::checkers::history::{Acks, History, TopicPartition, writer_and_number}
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
+use crate::tests::tiered::tier::Fixture;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
@@ -198,6 +199,27 @@ fn missing_object_blocks_partition_until_unclean_election() {
     for seed in sample_seeds(1..=3) {
         assert_unclean_recovery_from_missing_object(seed);
     }
+}
+
+#[test]
+fn lost_start_of_a_stream_is_not_taken_for_tiered_records() {
+    let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "10000000")];
+    let Fixture { mut cluster, tp, .. } = Fixture::idle(1, 2, 2, &configs, &[]);
+    let kept = end_of(&write(&cluster, &tp, "w0", 50));
+    cluster.world.run_for(Duration::from_secs(1));
+    let leader = checks::leader_of(&cluster, &tp);
+    cluster.stop_broker(1 - leader);
+    write(&cluster, &tp, "w1", 400);
+    // A checkpoint then covers all objects.
+    cluster.world.run_for(Duration::from_secs(15));
+    cluster.crash_broker(leader, Crash::Kill);
+    for (_, key) in objects(&cluster).iter().filter(|(offsets, _)| offsets.start < kept + 100) {
+        cluster.bucket.remove(key);
+    }
+    cluster.start_broker(1 - leader);
+    assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE / 4), None);
+    assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::None);
+    assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), Some(kept));
 }
 
 /// A corrupt object must be handled like a missing one. `byte` maps the object's length to the position to corrupt.

@@ -141,6 +141,10 @@ struct EpochReplay {
 }
 
 impl EpochReplay {
+    fn may_have_slices_in(&self, objects: Range<u64>) -> bool {
+        self.first_object < objects.end && self.below_object.is_none_or(|below| objects.start < below)
+    }
+
     fn finish(self, policy: MissingDataPolicy) -> Result<WalEpochScanResult, WalReadError> {
         let mut result = self.scan.finish();
         // The oldest records may only seem to have been collected.
@@ -370,13 +374,18 @@ impl WalReplayer {
             let page = stream.list(from..below).await?;
             let first = page.first().map_or(below, |entry| entry.number);
             objects += stream.read_heads(page, replays, pending).await?;
-            // Garbage collection cannot explain a gap above the floor.
-            if sealed_at.is_some() && first > from.max(floor) {
-                let missing = MissingData::Objects { prefix: stream.prefix(), from, to: first };
-                mark_lost(replays, pending, from.max(floor)..first, &missing);
+            let is_oldest = first > from && stream.has_nothing_below(first).await?;
+            // Garbage collection cannot explain a gap above the floor of a stream that was still open.
+            let gap_start = if is_oldest { floor } else { from.max(floor) };
+            if sealed_at.is_some() && gap_start < first {
+                let missing = MissingData::Objects { prefix: stream.prefix(), from: gap_start, to: first };
+                mark_lost(replays, pending, gap_start..first, &missing);
+                if is_oldest {
+                    pending.retain(|key| !replays[key].may_have_slices_in(gap_start..first));
+                }
             }
-            if first > from && stream.has_nothing_below(first).await? {
-                // Garbage collection has deleted all older objects.
+            if is_oldest {
+                // Garbage collection has deleted the older objects of the remaining WAL epochs.
                 mark_older_deleted(replays, pending);
                 break;
             }
@@ -609,7 +618,7 @@ impl StreamLocation {
 /// Records the loss of `objects` in the pending WAL epochs that may have had slices in them.
 fn mark_lost(replays: &mut EpochReplays, pending: &BTreeSet<EpochKey>, objects: Range<u64>, missing: &MissingData) {
     for (_, replay) in replays.iter_mut().filter(|(key, _)| pending.contains(key)) {
-        if replay.first_object < objects.end && replay.below_object.is_none_or(|below| objects.start < below) {
+        if replay.may_have_slices_in(objects.clone()) {
             replay.lost.get_or_insert_with(|| missing.clone());
             replay.is_end_lost |= replay.is_end_unknown;
         }
