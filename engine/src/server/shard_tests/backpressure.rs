@@ -111,19 +111,23 @@ fn blocked_batch_that_times_out_is_not_appended_and_is_not_overtaken_by_its_prod
     });
 }
 
+/// The batch arrives in leader epoch 1. If the broker next leads epoch 3, another one may have led in between (R7).
 #[test]
-fn blocked_batch_is_not_appended_in_a_later_leader_epoch() {
-    let key = partition_on_shard(1, 1);
-    let harness = leader_with_little_memory(key);
-    let broker = harness.broker.clone();
-    harness.machine.disk().slow(Duration::from_millis(500));
-    harness.run(async move {
-        let _earlier = overload(&broker, key).await;
-        let blocked = send(&broker, key, batch_of(2, 0, 1), TEST_TIMEOUT).await;
-        let reelected = PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 2, 1, &[LOCAL_BROKER]) };
-        broker.send_delta(1, 3, vec![Event::from(reelected)]).await;
-        assert_eq!(base_offset(blocked).await, Err(ErrorCode::NotLeaderOrFollower));
-    });
+fn blocked_batch_is_appended_in_a_later_leader_epoch_only_if_the_leadership_was_not_interrupted() {
+    for (leader_epoch, expected) in [(2, Ok(i64::from(1 + 2 * BATCHES))), (3, Err(ErrorCode::NotLeaderOrFollower))] {
+        let key = partition_on_shard(1, 1);
+        let harness = leader_with_little_memory(key);
+        let broker = harness.broker.clone();
+        harness.machine.disk().slow(Duration::from_millis(500));
+        harness.run(async move {
+            let _earlier = overload(&broker, key).await;
+            let blocked = send(&broker, key, batch_of(2, 0, 1), TEST_TIMEOUT).await;
+            let reelected =
+                PartitionChanged { key, partition: partition_image(LOCAL_BROKER, leader_epoch, 1, &[LOCAL_BROKER]) };
+            broker.send_delta(1, 3, vec![Event::from(reelected)]).await;
+            assert_eq!(base_offset(blocked).await, expected);
+        });
+    }
 }
 
 #[test]
