@@ -28,7 +28,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, OnceLock};
-use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes};
 use usize_cast::{FromUsize, IntoUsize};
@@ -53,10 +53,11 @@ pub(crate) use sys::schedule_as_bulk;
 pub use sys::{disable_huge_pages, limit_free_memory, raise_open_files_limit, release_free_memory, set_thread_cpus};
 
 /// The origin of the monotonic clock that all shards of the process share.
-static START: OnceLock<StdInstant> = OnceLock::new();
+static START: OnceLock<Duration> = OnceLock::new();
 
 pub(crate) fn monotonic_now() -> Instant {
-    Instant::from_duration(START.get_or_init(StdInstant::now).elapsed())
+    let start = *START.get_or_init(sys::time_since_boot);
+    Instant::from_duration(sys::time_since_boot().saturating_sub(start))
 }
 
 struct LinuxDriver<B> {
@@ -95,7 +96,7 @@ impl<B: Backend> LinuxDriver<B> {
     /// Creates a driver on the thread that will use it. Fails if the backend is unavailable or the process is out of
     /// descriptors.
     fn new() -> io::Result<Self> {
-        START.get_or_init(StdInstant::now);
+        START.get_or_init(sys::time_since_boot);
         let backend = B::new()?;
         let inbox = Inbox::new(backend.event());
         Ok(LinuxDriver {
@@ -485,7 +486,6 @@ impl RandomBytes {
 #[cfg(test)]
 mod tests {
     use std::sync::Mutex;
-    use std::time::Duration;
 
     use super::*;
 

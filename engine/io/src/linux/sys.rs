@@ -144,15 +144,25 @@ pub fn raise_open_files_limit() -> io::Result<()> {
     check(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) })
 }
 
-/// Returns the CPU and the CPU time of the calling thread.
-pub(super) fn thread_usage() -> Option<ThreadUsage> {
+fn read_clock(clock: libc::clockid_t) -> Option<Duration> {
     // SAFETY: All fields of `timespec` are integers, for which zero is valid.
     let mut time: libc::timespec = unsafe { std::mem::zeroed() };
     // SAFETY: `time` is writable and outlives the call.
-    check(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) }).ok()?;
+    check(unsafe { libc::clock_gettime(clock, &raw mut time) }).ok()?;
+    Some(Duration::new(time.tv_sec.try_into().ok()?, time.tv_nsec.try_into().ok()?))
+}
+
+/// Unlike [`std::time::Instant`], this clock includes the time for which the machine was suspended, so a lease that has
+/// expired for the other nodes has expired here too.
+pub(super) fn time_since_boot() -> Duration {
+    read_clock(libc::CLOCK_BOOTTIME).expect("Linux has had CLOCK_BOOTTIME since 2.6.39")
+}
+
+/// Returns the CPU and the CPU time of the calling thread.
+pub(super) fn thread_usage() -> Option<ThreadUsage> {
     // SAFETY: The call takes no pointers.
     let cpu = usize::try_from(unsafe { libc::sched_getcpu() }).ok()?;
-    Some(ThreadUsage { cpu, cpu_time: Duration::new(time.tv_sec.try_into().ok()?, time.tv_nsec.try_into().ok()?) })
+    Some(ThreadUsage { cpu, cpu_time: read_clock(libc::CLOCK_THREAD_CPUTIME_ID)? })
 }
 
 /// Switches the calling thread, and the threads that it spawns, to `SCHED_BATCH` with a long time slice.
