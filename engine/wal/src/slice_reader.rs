@@ -52,7 +52,7 @@ pub(crate) enum WalRecoveryError {
          rebuild it, and otherwise the WAL bucket has lost them"
     )]
     RemoteSegmentUnknown(Offset),
-    #[error("the remote segment metadata has not been read completely")]
+    #[error("the remote segment metadata has not been read completely; check that __remote_log_metadata is online")]
     RemoteMetadataIncomplete,
     #[error(
         "no WAL object holds the missing records; start a replica that has them, or delete them with DeleteRecords"

@@ -94,7 +94,7 @@ pub trait RemoteReader {
     /// Whether the partition's remote segment metadata has been read to the end of the metadata topic.
     fn is_metadata_loaded(&self, replica: &LocalReplica) -> bool;
 
-    /// Marks the partition's metadata as not loaded, because nothing consumed it while tiering was disabled.
+    /// Marks the partition's metadata as not loaded until the end of the metadata topic has been reached again.
     fn invalidate_metadata(&self, replica: &LocalReplica);
 
     /// Whether the partition's metadata is stored on enough replicas to survive the loss of a disk.
@@ -144,7 +144,7 @@ impl<'a> RemoteLog<'a> {
         self.replica.config().remote_storage_enabled
     }
 
-    pub(super) fn invalidate_metadata(&self) {
+    pub fn invalidate_metadata(&self) {
         if let Some(reader) = self.reader() {
             reader.invalidate_metadata(self.replica);
         }

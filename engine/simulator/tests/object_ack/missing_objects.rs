@@ -14,6 +14,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::list_offsets::LATEST;
 use sakia_remote::ObjectKey;
 use sakia_remote::limits::LIST_KEYS_MAX;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_remote::wal::object::read_head;
 use sakia_remote::wal::object_ack::seal::is_seal;
 use sakia_store::simulated::Availability;
@@ -201,25 +202,47 @@ fn missing_object_blocks_partition_until_unclean_election() {
     }
 }
 
-#[test]
-fn lost_start_of_a_stream_is_not_taken_for_tiered_records() {
-    let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "10000000")];
-    let Fixture { mut cluster, tp, .. } = Fixture::idle(1, 2, 2, &configs, &[]);
+/// Uncleanly elects a stale replica of a tiered partition whose stream has lost its start, while the segment metadata
+/// is offline. Returns the offsets that the replica was missing, and the high watermark once the metadata is back.
+fn elect_stale_replica_after_lost_start(segment_bytes: &'static str) -> (Range<i64>, Option<i64>) {
+    let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", segment_bytes)];
+    let metadata_configs =
+        [("remote.log.metadata.topic.num.partitions", "1"), ("remote.log.metadata.topic.replication.factor", "1")];
+    let Fixture { mut cluster, tp, .. } = Fixture::idle(1, 3, 3, &configs, &metadata_configs);
     let kept = end_of(&write(&cluster, &tp, "w0", 50));
-    cluster.world.run_for(Duration::from_secs(1));
+    cluster.world.run_for(Duration::from_secs(2));
     let leader = checks::leader_of(&cluster, &tp);
-    cluster.stop_broker(1 - leader);
-    write(&cluster, &tp, "w1", 400);
+    let metadata_leader = checks::leader_of(&cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
+    let stale = (0..3).find(|broker| ![leader, metadata_leader].contains(broker)).expect("there are three brokers");
+    cluster.brokers[stale].machine.pause();
+    cluster.world.run_for(Duration::from_secs(3));
+    let end = end_of(&write(&cluster, &tp, "w1", 900));
     // A checkpoint then covers all objects.
     cluster.world.run_for(Duration::from_secs(15));
-    cluster.crash_broker(leader, Crash::Kill);
+    for broker in (0..3).filter(|broker| *broker != stale) {
+        cluster.crash_broker(broker, Crash::Kill);
+    }
     for (_, key) in objects(&cluster).iter().filter(|(offsets, _)| offsets.start < kept + 100) {
         cluster.bucket.remove(key);
     }
-    cluster.start_broker(1 - leader);
+    cluster.brokers[stale].machine.resume();
     assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE / 4), None);
     assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::None);
-    assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), Some(kept));
+    assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE / 4), None, "the missing records may be tiered");
+    cluster.start_broker(metadata_leader);
+    (kept..end, wait_for_high_watermark(&cluster, &tp, MINUTE))
+}
+
+#[test]
+fn lost_start_of_a_stream_is_not_taken_for_tiered_records() {
+    let (missing, high_watermark) = elect_stale_replica_after_lost_start("10000000");
+    assert_eq!(high_watermark, Some(missing.start));
+}
+
+#[test]
+fn unclean_election_keeps_tiered_records_whose_metadata_is_offline() {
+    let (missing, high_watermark) = elect_stale_replica_after_lost_start("10000");
+    assert_eq!(high_watermark, Some(missing.end));
 }
 
 /// A corrupt object must be handled like a missing one. `byte` maps the object's length to the position to corrupt.

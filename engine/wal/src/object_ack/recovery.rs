@@ -611,8 +611,18 @@ impl EpochOpener<'_> {
         }
     }
 
+    async fn wait_until_remote_metadata_is_loaded(&self) -> Result<(), WalRecoveryError> {
+        let loaded = self.await_remote_metadata(|| self.partition.remote_log().is_metadata_loaded().then_some(()));
+        loaded.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)
+    }
+
     /// Restarts the log after the newest remote segment if that ends above `at`, and returns the new log end offset.
     async fn reset_after_newest_remote_segment(&self, at: Offset) -> Result<Option<Offset>, WalRecoveryError> {
+        // The caller gives up the missing records if there is no such segment, so the metadata must be current.
+        if self.partition.is_tiered() && self.missing_object_policy() == MissingDataPolicy::Skip {
+            self.partition.remote_log().invalidate_metadata();
+            self.wait_until_remote_metadata_is_loaded().await?;
+        }
         let newest = self.wal.tiered.as_ref().and_then(|tiered| tiered.newest_segment(self.partition));
         let Some(newest) = newest else { return Ok(None) };
         let latest = newest.metadata.epochs.last().map(|(epoch, _)| *epoch);
@@ -636,9 +646,7 @@ impl EpochOpener<'_> {
                 // The backfill finds out which earlier records still exist.
                 return Ok(TieredPrefix::Matches);
             }
-            let is_known =
-                self.await_remote_metadata(|| self.partition.remote_log().is_metadata_loaded().then_some(()));
-            is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;
+            self.wait_until_remote_metadata_is_loaded().await?;
             return Ok(if self.is_deleted_below(below) { TieredPrefix::Deleted } else { TieredPrefix::Matches });
         }
         let reset = self.tiered_initial_state(log.log_start_offset(), below).await?;
