@@ -84,21 +84,23 @@ pub(crate) async fn local_log_starts(
     Ok(LocalLogStarts { lowest, highest: (record.isr.len() == record.replicas.len()).then_some(highest) })
 }
 
-/// Returns whether this replica must not copy a leader whose local log is incomplete, because it would replace an
-/// in-sync follower, which may have the only copy of the earlier records.
+/// Returns whether this replica must not copy a leader whose local log is incomplete, because it would replace a
+/// follower, which may have the only local copy of the earlier records. One that is down may only be restarting.
 pub(crate) fn must_wait_for_complete_leader(service: &TieredStorage, state: &TieredPartition) -> bool {
     let is_disabled = state.partition.uses_tiered_storage() && !state.partition.is_tiered();
     let replaces_follower = |record: &PartitionImage| {
-        let is_removed_follower = |broker: BrokerId| record.is_removing(broker) && record.leader != Some(broker);
-        record.is_adding(service.replicas.config.node_id)
-            && record.isr.iter().any(|member| is_removed_follower(member.broker))
+        let followers = || record.replicas.iter().copied().filter(|broker| record.leader != Some(*broker));
+        followers().any(|broker| broker == service.replicas.config.node_id && record.is_adding(broker))
+            && followers().any(|broker| record.is_removing(broker))
     };
     let must_wait = is_disabled
         && service.replicas.with_image(|image| image.partition(&state.key()).is_some_and(replaces_follower));
     if must_wait && !state.has_logged_wait_for_leader.replace(true) {
         info!(
             topic = state.topic(), partition = %state.key().partition,
-            "tiered storage was disabled, so the reassignment waits until the leader has downloaded its missing records"
+            "tiered storage was disabled, so the reassignment waits until the leader has downloaded its missing \
+             records, for which all replicas must be in sync. If one is lost, give up the records on its disk by \
+             removing it without adding another"
         );
     }
     must_wait

@@ -173,8 +173,8 @@ fn reassignment_does_not_replace_a_complete_log_by_a_copy_of_the_rebuilt_leader(
     assert!(test.log_of(added) == test.log_of(test.rebuilt), "the logs should be equal");
 }
 
-#[test]
-fn replica_that_is_down_can_be_replaced_before_the_download() {
+/// Disables tiering while the only complete replica is down, and begins to replace that replica. Returns the new one.
+fn replace_replica_that_is_down() -> (UnevenReplicas, usize) {
     let mut test = UnevenReplicas::new("-2");
     test.elect_rebuilt();
     let [down, added] = test.others();
@@ -182,6 +182,25 @@ fn replica_that_is_down_can_be_replaced_before_the_download() {
     test.wait_until_reassigned();
     test.fixture.cluster.stop_broker(down);
     test.disable();
+    test.reassign(&[test.rebuilt, added]);
+    test.fixture.cluster.world.run_for(5 * SECOND);
+    (test, added)
+}
+
+#[test]
+fn reassignment_waits_for_a_complete_replica_that_is_restarting() {
+    let (mut test, added) = replace_replica_that_is_down();
+    test.fixture.cluster.heal();
+    test.wait_until_reassigned();
+    test.fixture.wait_until_empty();
+    assert_eq!((test.fixture.offset(EARLIEST), test.log_of(added).0), (0, 0));
+}
+
+#[test]
+fn replica_that_is_lost_can_be_removed_and_then_replaced() {
+    let (test, added) = replace_replica_that_is_down();
+    test.reassign(&[test.rebuilt]);
+    test.wait_until_reassigned();
     test.reassign(&[test.rebuilt, added]);
     test.wait_until_reassigned();
     test.fixture.wait_until_empty();
