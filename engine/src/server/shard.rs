@@ -174,6 +174,7 @@ impl Shard {
         });
         let restored_leaders = RestoredLeaders::new(replicas.clone(), remote_wal.clone(), backup_stores);
         let relay = Relay::new(replicas.clone(), mailboxes.combiner.clone(), start.metrics.remote_wal.clone());
+        replicas.add_listener(&relay);
         let api = Rc::new(ApiContext::new(
             replicas.clone(),
             groups.clone(),

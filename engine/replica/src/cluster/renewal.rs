@@ -94,7 +94,8 @@ pub async fn pause_and_drain(shards: &[Sender<ClusterUpdate>], handoff_lock: &Ha
     if drained.await.is_err() {
         warn!(
             timeout = ?DRAIN_TIMEOUT,
-            "followers did not catch up before the leadership transfer; records produced with acks=1 may be lost"
+            "followers did not catch up, or relayed requests did not finish, before the leadership transfer; records \
+             produced with acks=1 may be lost"
         );
     }
 }

@@ -53,8 +53,7 @@ impl PendingBatch {
     /// at any sequence number.
     fn is_sequenced(&self, partition: &Partition) -> bool {
         let Some(producer) = self.sender() else { return false };
-        let is_known = || partition.log().with_producers(|producers| producers.producer(producer.id).is_some());
-        producer.base_sequence.is_some_and(|sequence| sequence == 0 || is_known())
+        producer.base_sequence.is_some_and(|sequence| sequence == 0 || !partition.log().is_new_producer(producer))
     }
 }
 

@@ -40,6 +40,11 @@ pub trait ReplicaListener {
         true
     }
 
+    /// Returns whether the listener has finished the writes that it accepted before the broker began to shut down.
+    fn is_drained(&self) -> bool {
+        true
+    }
+
     /// The partition is about to be deleted or moved to another shard. It still has its role.
     fn on_partition_removing(self: Rc<Self>, _partition: &Rc<Partition>) {}
 

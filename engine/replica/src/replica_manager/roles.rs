@@ -202,7 +202,7 @@ impl ReplicaManager {
         let manager = self.clone();
         let mut poll = move || {
             draining.retain_mut(|(partition, relinquished)| !manager.poll_drain(partition, relinquished));
-            draining.is_empty()
+            draining.is_empty() && manager.partitions.listeners.all(|listener| listener.is_drained())
         };
         let mut is_drained = poll();
         spawn(TaskPriority::Foreground, async move {

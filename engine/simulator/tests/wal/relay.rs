@@ -153,6 +153,9 @@ impl UnsequencedProducer {
                 spawn(TaskPriority::Foreground, self.clone().send(kafka.clone(), to, partition, acks, number)).detach();
             }
         }
+        while !self.busy.borrow().is_empty() {
+            sleep(20 * MS).await;
+        }
     }
 
     async fn send(self: Rc<Self>, kafka: Rc<KafkaClient>, to: i32, partition: i32, acks: i16, number: usize) {
@@ -203,6 +206,30 @@ fn check_order_during(client_id: &str, expected_routes: [&[i32]; 3], change: imp
             assert!(is_expected, "partition {partition} with acks={acks} took the routes {routes:?}");
         }
     });
+}
+
+/// A producer without idempotence would otherwise write the batch again.
+#[test]
+fn relay_that_shuts_down_acknowledges_every_batch_that_was_appended() {
+    let mut cluster = start(vec![vec![1, 2, 3]], &[]);
+    cluster.bucket.change_faults(|faults| faults.extra_latency = 80 * MS);
+    let producers: [Rc<UnsequencedProducer>; 8] = Default::default();
+    for producer in &producers {
+        let kafka = KafkaClient::new("app,az=az2", &["az1".to_owned()]);
+        cluster.world.spawn_client(&cluster.client_machine, producer.clone().run(kafka, 0, -1));
+        cluster.world.run_for(50 * MS);
+    }
+    cluster.world.run_for(SECOND);
+    cluster.stop_broker(1);
+    cluster.world.run_for(2 * SECOND);
+    producers.iter().for_each(|producer| producer.should_stop.set(true));
+    cluster.world.run_for(SECOND);
+
+    assert!(producers.iter().all(|producer| producer.check_order() == [2, 1]));
+    let acknowledged = producers.iter().map(|producer| producer.acknowledged.borrow().len()).sum();
+    let tp = (TOPIC.to_owned(), 0);
+    let end = checks::list_offsets(&cluster, std::slice::from_ref(&tp), LATEST)[&tp];
+    assert_eq!(usize::try_from(end), Ok(acknowledged));
 }
 
 #[test]
@@ -672,6 +699,37 @@ fn returning_relay_does_not_wait_for_a_batch_that_was_retried_on_another_route()
             assert_eq!(send(2, 1).await, ErrorCode::None);
         }
     });
+}
+
+/// A new leader may truncate that retry, and would then accept the later batch as the producer's first one.
+#[test]
+fn returning_relay_waits_until_a_retry_on_another_route_is_committed() {
+    // Each request has a new connection, and a shard knows only its own rejections.
+    let mut cluster = Cluster::started(1, &ClusterSpec { brokers: 3, shards: 1, ..ClusterSpec::default() });
+    create_topic(&cluster, vec![vec![1, 2, 3]]);
+    let producer = run(&cluster, "app", async |kafka| kafka.producer_id().await.expect("the broker responds").0);
+    let send = |cluster: &Cluster, to: i32, sequence, acks| {
+        run(cluster, &format!("app,az=az{to}"), async move |kafka| {
+            while kafka.refresh(&[TOPIC]).await.is_err() {}
+            let id = kafka.topic(TOPIC).expect("the metadata is cached").id;
+            let records = idempotent(producer, sequence);
+            let batch = ProduceParams { topic: TOPIC, id, partition: 0, acks, records: &records };
+            ErrorCode::from_wire(kafka.produce(to, batch).await.expect("the broker responds").error_code)
+        })
+    };
+    run(&cluster, "app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "false").await);
+    cluster.world.run_for(200 * MS);
+    assert_eq!(send(&cluster, 2, 0, -1), ErrorCode::NotLeaderOrFollower);
+    run(&cluster, "app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "true").await);
+    cluster.world.run_for(200 * MS);
+
+    // Nothing is committed until this broker has been fenced.
+    cluster.crash_broker(2, Crash::Kill);
+    assert_eq!(send(&cluster, 1, 0, 1), ErrorCode::None);
+    cluster.world.run_for(300 * MS);
+    assert_eq!(send(&cluster, 2, 1, -1), ErrorCode::NotLeaderOrFollower);
+    cluster.world.run_for(3 * SECOND);
+    assert_eq!(send(&cluster, 2, 1, -1), ErrorCode::None);
 }
 
 /// Their producer has given up on the batches, and may have written newer values of their keys since.

@@ -126,11 +126,8 @@ impl RelayedProduce {
             let Candidate { request_index, key, .. } = candidate;
             let header = BatchHeader::parse(&candidate.records).ok();
             let producer = header.and_then(|header| header.producer);
-            if let Some(producer) = producer {
-                context.relay.clear_stale_rejection(key, producer).await;
-            }
             let route = destination.route();
-            let mut error = connection.begin(&context.relay, key, producer, route);
+            let mut error = connection.begin(&context.relay, key, producer, route).await;
             if let (None, Destination::Leader(session)) = (error, destination) {
                 shape.add_batch(key, candidate.records.len(), header.map_or(0, |header| header.record_count));
                 parts.entry(session.id()).or_insert_with(|| Part::new(session)).push(candidate);

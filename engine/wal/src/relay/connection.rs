@@ -26,7 +26,7 @@ pub enum Route {
     Local,
     /// To a leader, in the session with this ID.
     Session(i64),
-    /// Nowhere, because the leader cannot be reached.
+    /// Nowhere, because the leader cannot be reached or this broker is shutting down.
     Unreachable,
 }
 
@@ -63,18 +63,19 @@ impl RelayConnection {
     ///
     /// # Panics
     /// If the partition has pending batches on another route.
-    pub fn begin(
+    pub async fn begin(
         &self,
         relay: &Relay,
         key: TopicIdPartition,
         producer: Option<BatchProducer>,
         route: Route,
     ) -> Option<ErrorCode> {
+        let order_error = relay.check_producer_order(key, producer).await;
         let mut in_flight = self.in_flight.borrow_mut();
         let (current, batches) = in_flight.entry(key).or_insert((route, 0));
         assert_eq!(*current, route, "a batch must not overtake earlier ones on another route");
         *batches += 1;
-        let rejection = relay.producer_order.check(key, producer, now(), |_| false).or(self.failure.get());
+        let rejection = order_error.or(self.failure.get());
         rejection.or((route == Route::Unreachable).then_some(ErrorCode::NotLeaderOrFollower))
     }
 

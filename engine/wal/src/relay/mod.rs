@@ -39,12 +39,13 @@ use sakia_log::producers::is_at_or_after;
 use sakia_metadata::image::TopicImage;
 use sakia_metadata::relay::is_relay;
 use sakia_metrics::{Counter, Counters, Gauges, declare_metrics, metric};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_replica::partition::messages::ReplicationPath;
 use sakia_replica::partition::relay_route::{self, RelayStamp};
 use sakia_replica::replica_manager::messages::ReplicaMessage;
-use sakia_replica::replica_manager::{PeerPool, ProducerOrderGuard, ReplicaManager};
+use sakia_replica::replica_manager::{PeerPool, ProducerOrderGuard, ReplicaListener, ReplicaManager};
 use tracing::warn;
 
 pub use connection::{RelayConnection, Route};
@@ -113,6 +114,15 @@ enum Link {
     Failed,
 }
 
+impl Link {
+    fn session(&self) -> Option<Rc<RelaySession>> {
+        match self {
+            Self::Open(session) => session.upgrade(),
+            Self::Opening { .. } | Self::Failed => None,
+        }
+    }
+}
+
 impl Relay {
     pub fn new(
         replicas: Rc<ReplicaManager>,
@@ -165,15 +175,16 @@ impl Relay {
         }
     }
 
-    /// Returns the session with `leader`, which is opened if necessary, or `None` if the leader cannot be reached.
+    /// Returns the session with `leader`, which is opened if necessary, or `None` if the leader cannot be reached or
+    /// this broker is shutting down.
     pub async fn session(self: &Rc<Self>, leader: BrokerId) -> Option<Rc<RelaySession>> {
         if let Some((deadline, attempt_finished)) = self.join_attempt(leader) {
             let _ = timeout(deadline - now(), attempt_finished).await;
         }
-        match self.links.borrow().get(&leader) {
-            Some(Link::Open(session)) => session.upgrade(),
-            _ => None,
+        if self.replicas.context().lifecycle.is_shutting_down() {
+            return None;
         }
+        self.links.borrow().get(&leader)?.session()
     }
 
     /// Starts to open a session if necessary. Returns until when, and for what, the caller should wait.
@@ -221,23 +232,23 @@ impl Relay {
         }
     }
 
-    /// Stops waiting for the retry of a rejected batch if every record before this later batch is committed. That is
-    /// the case if the producer has retried on another route, and this broker has since become its relay again.
-    pub async fn clear_stale_rejection(&self, key: TopicIdPartition, batch: BatchProducer) {
-        let Some(sequence) = batch.base_sequence else { return };
-        if self.producer_order.check(key, Some(batch), now(), |_| false).is_none() {
-            return;
-        }
+    /// Returns the error for a batch that would overtake a rejected batch of its producer.
+    ///
+    /// The rejection no longer counts if every record before this batch is committed. That is the case if the producer
+    /// has retried on another route, and this broker has since become its relay again.
+    async fn check_producer_order(&self, key: TopicIdPartition, batch: Option<BatchProducer>) -> Option<ErrorCode> {
+        self.producer_order.check(key, batch, now(), |_| false)?;
+        let sequence = batch?.base_sequence?;
         let previous = if sequence > 0 { sequence - 1 } else { i32::MAX };
-        let producer = BatchProducer { base_sequence: Some(previous), ..batch };
+        let producer = BatchProducer { base_sequence: Some(previous), ..batch? };
         let message = |reply| ReplicaMessage::IsSequenceCommitted { key, producer, reply };
         let response = self.replicas.send_to_owner(key, message).await;
-        if response.await == Some(true) {
-            // A later batch may have been rejected on another connection in the meantime.
-            let is_committed =
-                |rejected: BatchProducer| rejected.base_sequence.is_some_and(|first| is_at_or_after(previous, first));
-            self.producer_order.check(key, Some(batch), now(), is_committed);
-        }
+        let is_previous_committed = response.await == Some(true);
+        // A later batch may have been rejected on another connection in the meantime.
+        let is_committed = |rejected: BatchProducer| {
+            is_previous_committed && rejected.base_sequence.is_some_and(|first| is_at_or_after(previous, first))
+        };
+        self.producer_order.check(key, batch, now(), is_committed)
     }
 
     /// Makes this broker leave the ISRs of a leader to which it can no longer connect. An older fetch connection may
@@ -253,5 +264,12 @@ impl Relay {
     /// Returns the window of one session if the shard has `sessions` of them in the same role.
     fn window_bytes(&self, sessions: usize) -> usize {
         self.windows_bytes / sessions.max(1)
+    }
+}
+
+impl ReplicaListener for Relay {
+    /// A client that gets no response repeats its batch, which duplicates it unless the producer is idempotent.
+    fn is_drained(&self) -> bool {
+        !self.links.borrow().values().filter_map(Link::session).any(|session| session.has_pending_requests())
     }
 }

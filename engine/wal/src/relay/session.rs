@@ -148,6 +148,10 @@ impl RelaySession {
         self.id
     }
 
+    pub(super) fn has_pending_requests(&self) -> bool {
+        !self.state.borrow().pending.is_empty()
+    }
+
     /// Waits for space in the window, and then starts to deliver a request. The receiver yields `None` if the session
     /// fails, in which case the leader may or may not have handled the request.
     pub async fn send(self: &Rc<Self>, request: OutgoingRequest<'_>) -> OneshotReceiver<RelayedResponse> {
