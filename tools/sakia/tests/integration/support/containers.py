@@ -33,6 +33,8 @@ def podman(*arguments, **options):
 def set_up_podman(sandbox):
     """Gives Podman an empty store until the sandbox closes, and imports a stand-in for the Dockerfile's base image."""
     require_program("podman", "apt-get install podman netavark aardvark-dns catatonit iptables")
+    # Podman's default runtime, crun, does not start on a machine that has both versions of cgroups.
+    require_program("runc", "apt-get install runc")
     if os.geteuid() != 0:
         missing_prerequisite("running containers requires root")
     # Podman limits the length of this path.
@@ -41,6 +43,7 @@ def set_up_podman(sandbox):
     config = f"""
         containers.default_ulimits = ["nofile={MAX_OPEN_FILES}:{MAX_OPEN_FILES}", "{PROCESS_LIMIT}"]
         containers.log_driver = "k8s-file"
+        engine.runtime = "runc"
         engine.tmp_dir = "{state}/engine"
         network.network_backend = "netavark"
         network.network_config_dir = "{state}/networks"
