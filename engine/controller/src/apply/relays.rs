@@ -63,7 +63,7 @@ fn start_leader_epoch(partition: &mut PartitionImage) {
     partition.leader_epoch = partition.leader_epoch.next();
     if partition.wal_ack == WalAck::Replica {
         // These remain from a cancelled switch to object mode. The leader closes only a WAL epoch of its current leader
-        // epoch, so they would keep their objects for ever.
+        // epoch, so they would keep their objects forever.
         partition.wal_epochs.clear();
         partition.log_start = Offset::ZERO;
     }

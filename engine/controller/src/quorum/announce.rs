@@ -115,9 +115,10 @@ impl Controller {
                         self.on_status(&mut announcer, status);
                     }
                     None if self.leader().is_none() && warn_at.take_if(|at| *at <= now()).is_some() => warn!(
-                        "found no active controller; still trying. Check controller.quorum.bootstrap.servers. To \
-                         create a new cluster, list its first controllers in controller.quorum.voters, even if there is \
-                         only one"
+                        "found no active controller; still trying. If an earlier message says why this node founds no \
+                         cluster, follow its advice. Otherwise, check controller.quorum.bootstrap.servers. A new \
+                         cluster needs controller.quorum.founding.enable=true, and its first controllers in \
+                         controller.quorum.voters, even if there is only one"
                     ),
                     None => {}
                 }
