@@ -20,6 +20,7 @@ use sakia_remote::tiered::{
 };
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
+use sakia_store::corruption::CorruptionCheck;
 use sakia_store::pages::Pages;
 
 use crate::copier::epochs_from;
@@ -96,19 +97,17 @@ impl SegmentFinder {
     }
 
     async fn read_manifest(&self, key: &ObjectKey, length: u64) -> Result<Option<SegmentManifest>, StoreError> {
-        // The second attempt rules out corruption in transit.
-        for _ in 0..2 {
-            match with_retry(async || self.store.get(key, 0..length).await).await {
-                Ok(bytes) => {
-                    if let Some(manifest) = SegmentManifest::decode(&bytes) {
-                        return Ok(Some(manifest));
-                    }
-                }
-                Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => break,
-                Err(error) => return Err(error),
+        let mut corruption = CorruptionCheck::default();
+        loop {
+            let bytes = match with_retry(async || self.store.get(key, 0..length).await).await {
+                Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => return Ok(None),
+                result => result?,
+            };
+            let manifest = SegmentManifest::decode(&bytes);
+            if manifest.is_some() || corruption.confirm(&bytes)? {
+                return Ok(manifest);
             }
         }
-        Ok(None)
     }
 
     /// Describes the segment that consists of `objects`, which are sorted by key. Returns `None` if it is incomplete.

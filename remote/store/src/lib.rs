@@ -12,6 +12,7 @@ pub mod classify;
 #[cfg(feature = "cloud")]
 pub mod cloud;
 pub mod conformance;
+pub mod corruption;
 #[cfg(feature = "https")]
 mod credentials;
 pub mod direct;

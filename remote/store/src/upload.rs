@@ -15,6 +15,7 @@ use sakia_remote::wal::object::{ObjectId, read_head};
 use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
 
 use super::ObjectStore;
+use super::corruption::CorruptionCheck;
 use super::hedge::HedgePolicy;
 use super::hedged::{HedgeOutcome, hedged};
 use super::retry::{RetryAction, RetryPolicy, RetryState};
@@ -128,11 +129,12 @@ enum Owner {
 /// Reads the head stored under the object's key to determine who wrote it. An error means that the owner is still
 /// unknown.
 async fn read_owner(store: &dyn ObjectStore, object: &FrozenObject) -> Result<Owner, StoreError> {
-    let read = || store.get(object.key(), 0..u64::from(object.reference().head_length()));
-    let found = match read().await {
-        // Read once more, so that corruption in transit does not end the stream.
-        Ok(bytes) if read_head(&bytes).is_err() => read().await,
-        found => found,
+    let mut corruption = CorruptionCheck::default();
+    let found = loop {
+        match store.get(object.key(), 0..u64::from(object.reference().head_length())).await {
+            Ok(bytes) if read_head(&bytes).is_err() && !corruption.confirm(&bytes)? => {}
+            found => break found,
+        }
     };
     match found {
         // The head contains the random object ID and the length, so an identical head identifies our object.

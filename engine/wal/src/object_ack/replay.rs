@@ -35,6 +35,7 @@ use sakia_remote::wal::object_ack::seal::{SEAL_LENGTH, is_seal, seal};
 use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
 use sakia_remote::wal::scan::ScanControl;
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::corruption::CorruptionCheck;
 use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
 use sakia_store::pages::Pages;
 use tracing::{info, warn};
@@ -531,28 +532,31 @@ impl StreamLocation {
         Ok(None)
     }
 
-    /// Returns `None` if the checkpoint is corrupt. It is downloaded twice before that, in case it was corrupted in
-    /// transit.
+    /// Returns `None` if the checkpoint is corrupt.
     async fn read_checkpoint(&self, listed: &ListedObject) -> Result<Option<(u64, Checkpoint)>, WalReadError> {
         let Some(covers) = self.space.parse_checkpoint(self.id, &listed.key) else { return Ok(None) };
         let cache = &self.bucket.recovery_cache;
         if let Some(bytes) = cache.get(&listed.key) {
             return Ok(blocking(move || decode(&bytes)).await.map(|checkpoint| (covers, checkpoint)));
         }
-        for _ in 0..2 {
+        let mut corruption = CorruptionCheck::default();
+        loop {
             let parts = self.download_in_parts(listed).await?;
             let (checkpoint, bytes) = blocking(move || {
                 let bytes = Bytes::from(parts.concat());
                 (decode(&bytes), bytes)
             })
             .await;
-            let Some(checkpoint) = checkpoint else { continue };
-            if let Some(reservation) = cache.reserve(listed.length) {
-                cache.insert(listed.key.clone(), bytes, reservation);
+            if let Some(checkpoint) = checkpoint {
+                if let Some(reservation) = cache.reserve(listed.length) {
+                    cache.insert(listed.key.clone(), bytes, reservation);
+                }
+                return Ok(Some((covers, checkpoint)));
             }
-            return Ok(Some((covers, checkpoint)));
+            if corruption.confirm(&bytes).map_err(|error| WalReadError::Read { key: listed.key.clone(), error })? {
+                return Ok(None);
+            }
         }
-        Ok(None)
     }
 
     /// Downloads an object with concurrent GETs, none of which takes longer than that of a WAL object.
@@ -646,10 +650,8 @@ async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalRea
         });
         let error = match result {
             Ok(()) => return Ok(Occupant::Seal),
-            Err(StoreError::AlreadyExists) => match with_retries(deadline, || store.get(&key, 0..SEAL_LENGTH)).await {
-                Ok(bytes) if is_seal(&bytes) => return Ok(Occupant::Seal),
-                // An object that is shorter than a seal is corrupt, which is reported when its head is read.
-                Ok(_) | Err(StoreError::OutOfRange { .. }) => return Ok(Occupant::Object),
+            Err(StoreError::AlreadyExists) => match read_occupant(&bucket, &key, deadline).await {
+                Ok(occupant) => return Ok(occupant),
                 Err(error) => error,
             },
             Err(error) => error,
@@ -659,6 +661,20 @@ async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalRea
             return Err(WalReadError::Seal { key, error });
         }
         sleep(with_jitter(delay)).await;
+    }
+}
+
+async fn read_occupant(bucket: &Bucket, key: &ObjectKey, deadline: Instant) -> Result<Occupant, StoreError> {
+    let mut corruption = CorruptionCheck::default();
+    loop {
+        match with_retries(deadline, || bucket.recovery_store.get(key, 0..SEAL_LENGTH)).await {
+            Ok(bytes) if is_seal(&bytes) => return Ok(Occupant::Seal),
+            // A seal that is taken for an object would let this leader read beyond the end that another has found.
+            Ok(bytes) if !corruption.confirm(&bytes)? => {}
+            // An object that is shorter than a seal is corrupt, which is reported when its head is read.
+            Ok(_) | Err(StoreError::OutOfRange { .. }) => return Ok(Occupant::Object),
+            Err(error) => return Err(error),
+        }
     }
 }
 
@@ -829,6 +845,20 @@ mod tests {
             bucket.overwrite(&stream.object_key(9), Bytes::new());
             assert!(matches!(put_seal(client.clone(), stream.object_key(9)).await, Ok(Occupant::Object)));
             assert!(matches!(put_seal(client, stream.object_key(10)).await, Ok(Occupant::Seal)));
+        };
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+    }
+
+    #[test]
+    fn seal_is_recognized_despite_corrupt_responses() {
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
+        bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 500);
+        let test = async move {
+            let client = connect(&bucket);
+            for _ in 0..10 {
+                assert!(matches!(put_seal(client.clone(), ObjectKey::new("p/9")).await, Ok(Occupant::Seal)));
+            }
         };
         world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
     }

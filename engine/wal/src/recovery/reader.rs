@@ -1,6 +1,6 @@
 //! Reads the heads and slices of WAL objects with retries, for recovery and garbage collection.
 //!
-//! Data that fails validation is downloaded a second time before it is reported as corrupt, because it may have been
+//! Data that fails validation is reported as corrupt only after a [`CorruptionCheck`], because it may have been
 //! corrupted in transit.
 
 use std::collections::BTreeSet;
@@ -17,6 +17,7 @@ use sakia_remote::wal::get::check_slice;
 use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::corruption::CorruptionCheck;
 use usize_cast::{FromUsize, IntoUsize};
 
 use super::{MissingData, WalReadError};
@@ -129,7 +130,7 @@ async fn download_head<T>(
     f: impl Fn(HeadView<'_>) -> T,
 ) -> Result<(T, Bytes), HeadReadError> {
     let mut head_length = if extent == ReadExtent::Whole { length } else { HEAD_BYTES.min(length) };
-    let mut has_retried = false;
+    let mut corruption = CorruptionCheck::default();
     loop {
         let bytes = match download(bucket, key, 0..head_length, deadline).await {
             Ok(bytes) => bytes,
@@ -143,7 +144,7 @@ async fn download_head<T>(
             {
                 head_length = u64::from_usize(needed);
             }
-            Err(_) if !has_retried => has_retried = true,
+            Err(_) if !corruption.confirm(&bytes).map_err(HeadReadError::Store)? => {}
             Err(error) => return Err(HeadReadError::Corrupt(error)),
         }
     }
@@ -203,13 +204,14 @@ fn slice_error(key: &ObjectKey, error: StoreError) -> SliceReadError {
 async fn read_slice(bucket: &Bucket, slice: &LocatedSlice, deadline: Instant) -> Result<Bytes, SliceReadError> {
     let key = &slice.object.key;
     let LocatedSlice { number, header, .. } = *slice;
-    let mut has_retried = false;
+    let mut corruption = CorruptionCheck::default();
     loop {
         let result = download(bucket, key, header.start..header.end, deadline).await;
         let bytes = result.map_err(|error| slice_error(key, error))?;
-        match blocking(move || check_slice(number, header, bytes)).await {
+        let unchecked = bytes.clone();
+        match blocking(move || check_slice(number, header, unchecked)).await {
             Ok(slice) => return Ok(slice.bytes),
-            Err(_) if !has_retried => has_retried = true,
+            Err(_) if !corruption.confirm(&bytes).map_err(SliceReadError::Unavailable)? => {}
             Err(error) => return Err(SliceReadError::Corrupt { key: key.clone(), error }),
         }
     }
@@ -349,6 +351,27 @@ mod tests {
             };
             world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
         }
+    }
+
+    #[test]
+    fn intact_object_is_not_reported_as_corrupt_while_every_response_is() {
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
+        let test = async move {
+            let (object, _) = object();
+            bucket.overwrite(object.key(), object.put().parts.concat().into());
+            bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 1000);
+            let client = connect(&bucket);
+            let length = u64::from(object.reference().head_length());
+            let deadline = now() + READ_TIMEOUT;
+            let head = read_object_head(&client, object.key(), length, deadline, |head| head.sequence()).await;
+            assert!(matches!(head, Err(HeadReadError::Store(_))), "{head:?}");
+            let location = ObjectLocation { bucket: 0, key: object.key().clone() };
+            let located = LocatedSlice { object: location, number: 0, header: object.slices()[0].header };
+            let slice = read_slice(&client, &located, deadline).await;
+            assert!(matches!(slice, Err(SliceReadError::Unavailable(_))), "{slice:?}");
+        };
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use sakia_protocol::ids::{PartitionIndex, Uuid};
 use sakia_remote::request::{CreateOnly, ListedObject, Put};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
+use sakia_store::corruption::CorruptionCheck;
 use sakia_store::pages::Pages;
 use sakia_tiered::with_retry;
 
@@ -207,14 +208,27 @@ async fn read_any_copy<T: BackupObject>(
     Ok(valid.map(|(backup, _)| backup))
 }
 
-/// Downloads and decodes an object. A second download rules out corruption in transit.
+/// Downloads and decodes an object.
 pub(super) async fn read<T: BackupObject>(
     store: &dyn ObjectStore,
     object: &ListedObject,
 ) -> Result<Result<T, DecodeError>, RestoreError> {
-    match T::decode(&download(store, &object.key, object.length).await?) {
-        Err(_) => Ok(T::decode(&download(store, &object.key, object.length).await?)),
-        decoded => Ok(decoded),
+    read_with(store, object, |bytes| T::decode(bytes)).await
+}
+
+/// Downloads an object until `decode` succeeds, or corruption in transit is ruled out.
+pub(super) async fn read_with<T, E>(
+    store: &dyn ObjectStore,
+    ListedObject { key, length, .. }: &ListedObject,
+    decode: impl Fn(&Bytes) -> Result<T, E>,
+) -> Result<Result<T, E>, RestoreError> {
+    let mut corruption = CorruptionCheck::default();
+    loop {
+        let bytes = download(store, key, *length).await?;
+        let decoded = decode(&bytes);
+        if decoded.is_ok() || corruption.confirm(&bytes).map_err(RestoreError::store(key))? {
+            return Ok(decoded);
+        }
     }
 }
 

@@ -16,11 +16,12 @@ use sakia_remote::request::ListedObject;
 use sakia_remote::wal::object::{ObjectError, SliceHeader, read_head};
 use sakia_remote::wal::object_ack::seal::{SEAL_LENGTH, is_seal, seal};
 use sakia_remote::wal::object_ack::stream_checkpoint::{LastSlices, decode};
+use sakia_store::corruption::CorruptionCheck;
 use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
 use sakia_store::pages::Pages;
 use sakia_tiered::with_retry;
 
-use super::backups::{download, put_if_absent};
+use super::backups::{download, put_if_absent, read_with};
 use super::seed::{SliceLocation, StreamAddress, WalSlices};
 use super::{BucketLocation, RestoreError};
 use crate::object_ack::replay::{StreamEntry, first_seal_position};
@@ -255,9 +256,8 @@ impl Scanner<'_> {
 
     /// Returns the last slices that the newest valid checkpoint records.
     async fn read_last_slices(&self, checkpoints: &[(u64, ListedObject)]) -> Result<LastSlices, RestoreError> {
-        // Each checkpoint is downloaded twice before it is skipped, in case it was corrupted in transit.
-        for (_, ListedObject { key, length, .. }) in checkpoints.iter().rev().flat_map(|one| [one, one]) {
-            if let Some(checkpoint) = decode(&download(&*self.bucket.store, key, *length).await?) {
+        for (_, listed) in checkpoints.iter().rev() {
+            if let Ok(checkpoint) = read_with(&*self.bucket.store, listed, |bytes| decode(bytes).ok_or(())).await? {
                 return Ok(checkpoint.last);
             }
         }
@@ -265,14 +265,14 @@ impl Scanner<'_> {
     }
 }
 
-/// Returns the slices of an object, or `None` if its head is corrupt in two downloads.
+/// Returns the slices of an object, or `None` if its head is corrupt.
 async fn read_slices(
     bucket: BucketLocation,
     key: ObjectKey,
     length: u64,
 ) -> Result<Option<Vec<SliceHeader>>, RestoreError> {
     let mut head_length = HEAD_BYTES.min(length);
-    let mut has_retried = false;
+    let mut corruption = CorruptionCheck::default();
     loop {
         let bytes = download(&*bucket.store, &key, head_length).await?;
         let needed = match read_head(&bytes) {
@@ -284,8 +284,8 @@ async fn read_slices(
         };
         match needed.filter(|needed| (head_length + 1..=length).contains(needed)) {
             Some(needed) => head_length = needed,
-            None if has_retried => return Ok(None),
-            None => has_retried = true,
+            None if corruption.confirm(&bytes).map_err(RestoreError::store(&key))? => return Ok(None),
+            None => {}
         }
     }
 }

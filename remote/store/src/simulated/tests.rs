@@ -154,7 +154,7 @@ fn upload_recovers_from_lost_response_and_conflicts() {
 }
 
 #[test]
-fn one_corrupt_read_does_not_fence_the_writer() {
+fn corrupt_reads_do_not_fence_the_writer() {
     for seed in 0..10 {
         let bucket = SimulatedBucket::new(seed);
         bucket.change_faults(|faults| {
@@ -166,7 +166,7 @@ fn one_corrupt_read_does_not_fence_the_writer() {
         let upload_task = world
             .spawn_client(&world.machine("one"), async move { upload(&store, &sample(1), long_retry_policy()).await });
         let gets = || bucket.requests("one", Verb::Get).executed;
-        world.run_until(Duration::from_secs(60), |_| gets() == 1).expect("the head is read");
+        world.run_until(Duration::from_secs(60), |_| gets() == 1 + seed % 4).expect("the head is read");
         bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
         world.run_until(Duration::from_secs(60), |_| upload_task.is_done()).expect("the upload completes");
         assert_eq!(upload_task.take(), Some(Ok(PutOutcome::AlreadyCreated)), "seed {seed}");
