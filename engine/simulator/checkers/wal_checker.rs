@@ -105,6 +105,7 @@ pub struct WalChecker {
     /// Topics whose closed segments are tiered or deleted during the run, after which their objects are deleted.
     trimmed_topics: BTreeSet<String>,
     disks: Vec<Machine>,
+    tier: SimulatedBucket,
     streams: RefCell<StreamReader>,
     /// Values by partition index and offset. Each value names its producer, so the key does not need the topic.
     values_by_offset: RefCell<BTreeMap<(i32, i64), Vec<Bytes>>>,
@@ -113,7 +114,14 @@ pub struct WalChecker {
 impl WalChecker {
     pub fn new(cluster: &Cluster, topics: BTreeSet<String>, trimmed_topics: BTreeSet<String>) -> Self {
         let streams = RefCell::new(StreamReader::new(cluster));
-        Self { topics, trimmed_topics, disks: cluster.replica_disks(), streams, values_by_offset: RefCell::default() }
+        Self {
+            topics,
+            trimmed_topics,
+            disks: cluster.replica_disks(),
+            tier: cluster.tier.clone(),
+            streams,
+            values_by_offset: RefCell::default(),
+        }
     }
 
     /// Asserts that the remote WAL holds `values`, which were just acknowledged with acks=all.
@@ -123,7 +131,7 @@ impl WalChecker {
         }
         coverage::on_check(Check::AckInWal);
         assert!(
-            self.has_batch(tp, base, values) || self.may_be_trimmed(tp, base),
+            self.has_batch(tp, base, values) || self.may_be_trimmed(tp, base) || self.is_tiered(tp, base, values),
             "{tp:?} at offset {base} ({:?}) was acknowledged while missing from the remote WAL, at {:?}",
             values.first().map(|value| record_name(value)),
             now().as_duration()
@@ -137,6 +145,20 @@ impl WalChecker {
             journals.log(&dir_name(tp)).is_some_and(|log| log.segments.iter().any(|name| base_offset(name) > offset))
         };
         self.trimmed_topics.contains(&tp.0) && self.disks.iter().any(has_later_segment)
+    }
+
+    /// Returns whether tiered storage holds `values` at the offsets from `base`. A retry can be acknowledged after its
+    /// object has been collected, and before the next segment has a file.
+    fn is_tiered(&self, tp: &TopicPartition, base: i64, values: &[Bytes]) -> bool {
+        let mut missing: Vec<_> = (base..).zip(values).collect();
+        for object in self.tier.keys().iter().filter_map(|key| self.tier.object(key)) {
+            // Only the parts of segments consist of batches.
+            let _ = for_each_record(&object, 64 << 20, |placed| {
+                let found = (placed.offset.get(), placed.record.value);
+                missing.retain(|(offset, value)| (*offset, Some(&value[..])) != found);
+            });
+        }
+        self.trimmed_topics.contains(&tp.0) && missing.is_empty()
     }
 
     /// Returns whether the remote WAL holds `values` at the offsets from `base`.
