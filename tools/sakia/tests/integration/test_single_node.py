@@ -86,6 +86,10 @@ def allocated_bytes(directory):
 @pytest.mark.parametrize("driver", ["io_uring", "epoll"])
 def test_node_is_ready_within_a_second_and_stays_small(sandbox, capsys, driver):
     """The bounds are those of an optimized binary."""
+    # How much of the binary counts as resident depends on how it got into the page cache. A linker's output adds 8 MiB.
+    with open(binary("sakia"), "rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     port = sandbox.reserve_ports()
     sandbox.wrapper = [*sandbox.wrapper, "env", f"SAKIA_IO_DRIVER={driver}"]
     started = time.monotonic()
