@@ -202,7 +202,7 @@ pub struct TopicImage {
 pub struct PartitionImage {
     /// The assigned replicas, with the preferred leader first.
     pub replicas: Vec<BrokerId>,
-    /// The in-sync replicas, in no particular order.
+    /// The in-sync replicas, in the order in which they joined. The choice of relays depends on that order.
     pub isr: Vec<IsrMember>,
     /// The eligible leader replicas (KIP-966), which are never members of `isr`.
     ///

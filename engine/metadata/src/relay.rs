@@ -12,7 +12,8 @@ pub const RELAY_ENABLE: &str = "remote.wal.relay.enable";
 /// The feature with which a broker registers if its `server.properties` enables relays.
 pub const RELAY_DEFAULT_FEATURE: &str = "sakia.relay.default";
 
-/// Returns the relay of a partition for the clients in `zone`, which is its first in-sync follower there.
+/// Returns the relay of a partition for the clients in `zone`, which is the follower there that has been in sync for
+/// the longest time. A follower that returns thus does not move the clients a second time.
 ///
 /// The leader's own zone has none. Neither has a partition in object mode, whose followers may lack committed records
 /// and so cannot tell a consumer that its offset is out of range.
@@ -20,7 +21,7 @@ pub fn relay_in_zone(image: &Image, partition: &PartitionImage, zone: &str) -> O
     if partition.wal_ack != WalAck::Replica || zone_of(image, partition.leader?)? == zone {
         return None;
     }
-    partition.replicas.iter().copied().find(|id| partition.in_isr(*id) && zone_of(image, *id) == Some(zone))
+    partition.isr.iter().map(|member| member.broker).find(|id| zone_of(image, *id) == Some(zone))
 }
 
 /// Returns whether `broker` is the relay of a partition for its own zone.

@@ -85,7 +85,8 @@ pub(crate) async fn local_log_starts(
 }
 
 /// Returns whether this replica must not copy a leader whose local log is incomplete, because it would replace a
-/// follower, which may have the only local copy of the earlier records. One that is down may only be restarting.
+/// follower that may have the only local copy of the earlier records. That follower counts even if it is down, because
+/// it may only be restarting.
 pub(crate) fn must_wait_for_complete_leader(service: &TieredStorage, state: &TieredPartition) -> bool {
     let is_disabled = state.partition.uses_tiered_storage() && !state.partition.is_tiered();
     let replaces_follower = |record: &PartitionImage| {

@@ -237,7 +237,7 @@ fn acknowledged_batches_keep_their_order_while_a_relay_restarts() {
     let stops: [fn(&mut Cluster); 2] =
         [|cluster| cluster.stop_broker(1), |cluster| cluster.crash_broker(1, Crash::Kill)];
     for stop in stops {
-        check_order_during("app,az=az2", [&[2, 3, 2], &[2, 1, 2], &[1]], |cluster| {
+        check_order_during("app,az=az2", [&[2, 3], &[2, 1, 2], &[1]], |cluster| {
             stop(cluster);
             cluster.world.run_for(2 * SECOND);
             cluster.start_broker(1);
@@ -414,7 +414,9 @@ fn relay_that_cannot_reach_the_leader_is_replaced() {
     });
 
     cluster.world.network().heal_all();
-    assert!(cluster.poll_until(20 * SECOND, || routes() == [Some(2), Some(2)]));
+    checks::wait_full_isr(&cluster, &[(TOPIC.to_owned(), 0), (TOPIC.to_owned(), 1)]);
+    cluster.world.run_for(SECOND);
+    assert_eq!(routes(), [Some(3), Some(2)]);
 }
 
 #[test]

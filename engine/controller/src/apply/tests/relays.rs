@@ -29,14 +29,25 @@ fn isr_change_starts_a_leader_epoch_only_if_it_changes_a_relay() {
         }
         cluster.create_with(&[&[1, 2, 3, 4]], &[(RELAY_ENABLE, &is_enabled.to_string())]);
         let steps: [(&[i32], bool); 5] =
-            [(&[1, 2, 3], false), (&[1, 2], false), (&[1], true), (&[1, 3], true), (&[1, 2, 3], true)];
+            [(&[1, 2, 3], false), (&[1, 2], false), (&[1], true), (&[1, 3], true), (&[1, 2, 3], false)];
         for (isr, changes_relay) in steps {
             let change = cluster.change(isr);
             assert_eq!(bumps(&mut cluster, change), is_enabled && changes_relay, "{isr:?}");
         }
-        let fence = FenceBroker { broker: id(2), broker_epoch: cluster.epoch(2) };
+        let fence = FenceBroker { broker: id(3), broker_epoch: cluster.epoch(3) };
         assert_eq!(bumps(&mut cluster, fence), is_enabled);
     }
+}
+
+#[test]
+fn order_of_an_isr_proposal_moves_no_relay() {
+    let mut cluster = Cluster::with_brokers(3);
+    cluster.restart(3, |registration| registration.rack = Some("az2".to_owned()));
+    cluster.unfence(3);
+    cluster.create_with(&[&[1, 3, 2]], &[(RELAY_ENABLE, "true")]);
+    let change = cluster.change(&[1, 2, 3]);
+    assert!(!bumps(&mut cluster, change));
+    assert_eq!(cluster.isr(), [1, 3, 2]);
 }
 
 #[test]
