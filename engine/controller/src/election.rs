@@ -207,7 +207,7 @@ pub(crate) fn next_partition_state(
         }
         PartitionTrigger::AlterIsr { isr, recovery } => {
             after.isr = isr;
-            // New members go last, so that they replace no relay.
+            // A zone's relay is its first ISR member. New members go last, so that the relays stay the same.
             let rank = |member: &IsrMember| before.isr.iter().position(|other| other.broker == member.broker);
             after.isr.sort_by_key(|member| rank(member).unwrap_or(usize::MAX));
             after.recovery = recovery;

@@ -13,7 +13,7 @@ pub const RELAY_ENABLE: &str = "remote.wal.relay.enable";
 pub const RELAY_DEFAULT_FEATURE: &str = "sakia.relay.default";
 
 /// Returns the relay of a partition for the clients in `zone`, which is the follower there that has been in sync for
-/// the longest time. A follower that returns thus does not move the clients a second time.
+/// the longest time. A follower that rejoins the ISR therefore does not take the role back.
 ///
 /// The leader's own zone has none. Neither has a partition in object mode, whose followers may lack committed records
 /// and so cannot tell a consumer that its offset is out of range.
