@@ -20,6 +20,9 @@ jobs:
           [lint, rust, simulator, seeds, mutations, fuzz, protocol, clients, faults, stores, tools, features, cpu, soak]
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The `cpu` part builds an earlier commit.
+          fetch-depth: 0
       - uses: actions/setup-go@v5
         with:
           go-version-file: tools/sakia/tests/go/go.mod

@@ -28,10 +28,6 @@ pub(crate) fn thread_seconds(pid: u32, prefixes: &[&str]) -> f64 {
     seconds.sum()
 }
 
-pub(crate) fn this_thread_seconds() -> f64 {
-    task_seconds(Path::new("/proc/thread-self"))
-}
-
 /// Returns the CPU seconds of the thread with this directory in `/proc`.
 fn task_seconds(task: &Path) -> f64 {
     ThreadTimes::read(task).unwrap_or_default().running.as_secs_f64()

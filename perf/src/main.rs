@@ -41,7 +41,7 @@ struct Cli {
 enum Scenario {
     /// Compare the throughput, latency and CPU time of Sakia and a warm Apache Kafka
     Compare(compare::CompareArgs),
-    /// Fail if the CPU time per request exceeds the recorded baseline
+    /// Fail if the CPU time per request has grown since the reference commit
     Cpu(cpu_regression::CpuArgs),
     /// Measure a catch-up from the disk, its effect on producers, and five groups that read the tail
     Reads,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 /// The options that all scenarios share.
-#[derive(Args)]
+#[derive(Args, Clone)]
 #[command(next_help_heading = "Common options")]
 pub(crate) struct Options {
     /// Run briefly, to check that the scenario works; the figures are not meaningful
@@ -32,6 +32,11 @@ pub(crate) struct Options {
 impl Options {
     pub(crate) fn sakia(&self) -> PathBuf {
         self.sakia.clone().unwrap_or_else(|| target_dir().join("release/sakia"))
+    }
+
+    /// Returns the same options for another binary.
+    pub(crate) fn with_sakia(&self, binary: PathBuf) -> Self {
+        Self { sakia: Some(binary), ..self.clone() }
     }
 
     pub(crate) fn libs(&self) -> PathBuf {

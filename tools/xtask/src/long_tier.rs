@@ -46,7 +46,7 @@ pub(crate) enum Part {
     Tools,
     /// All other integration tests.
     Features,
-    /// The CPU time per request, compared with a recorded baseline.
+    /// The CPU time per request, compared with a reference commit.
     Cpu,
     /// Twenty minutes of transactions and other load, with faults.
     Soak,

@@ -1,4 +1,4 @@
-//! The `cpu` scenario: fails if a broker's threads need more CPU time for a request than the recorded baseline allows.
+//! The `cpu` scenario: fails if a broker's threads need more CPU time for a request than at a reference commit.
 //!
 //! Many virtual machines have no instruction counter, and their throughput varies with the other guests of the host.
 //! These measures keep the figures steady nevertheless:
@@ -6,15 +6,13 @@
 //! - Only the time for which single threads ran is counted. The time that they waited for a CPU or a disk is not.
 //! - All processes share one CPU, because the cost of waking another one depends on the hypervisor.
 //! - No load lets requests queue up, because a broker handles a queue more cheaply the longer it is.
-//! - The CPU time of each turn is divided by that of the `calibration` just before it, which cancels most of the speed
-//!   of the machine at that moment.
-//! - The loads take turns, and the median turn counts.
+//! - Each turn of the binary under test directly follows one of the reference, with the same load. Their ratio depends
+//!   neither on the kind of machine nor much on its speed at that moment.
+//! - The loads take turns, and the median ratio counts.
 
-mod calibration;
+mod reference;
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -24,15 +22,13 @@ use sakia_bench::workload::Workload;
 use crate::cluster::{Cluster, ClusterSpec, Product};
 use crate::cpu::{CpuSets, pin_this_process, thread_seconds};
 use crate::metrics::Metrics;
-use crate::options::{Options, repository};
-use crate::process::write_file;
+use crate::options::Options;
 use crate::results::Target::AtMost;
 use crate::results::median_by;
 use crate::runner::{measure, producer, take_turns, workload};
 
-const BASELINE_FILE: &str = "perf/cpu-baseline.json";
-/// How far a cost may exceed its baseline. The margin is wide because it has to cover what the calibration does not
-/// cancel, such as other guests' use of the CPU's caches. Smaller regressions still fail once they have added up.
+/// How far a cost may exceed that of the reference. The margin is wide because other guests' use of the CPU's caches
+/// changes from turn to turn. Smaller regressions still fail once they have added up.
 const TOLERANCE_PERCENT: f64 = 25.0;
 /// Single turns differ by a third on a virtual machine, and the median of seven still exceeded the tolerance by chance.
 const TURNS: u8 = 13;
@@ -41,9 +37,9 @@ const TURN_DURATION: Duration = Duration::from_secs(2);
 /// The arguments of `cpu`.
 #[derive(Args)]
 pub(crate) struct CpuArgs {
-    /// Replace the baseline with the results, instead of comparing them with it
-    #[arg(long, conflicts_with = "quick")]
-    record: bool,
+    /// Compare with this binary [default: a build of the reference commit]
+    #[arg(long, value_name = "FILE")]
+    reference: Option<PathBuf>,
 }
 
 /// The CPU time of some threads of all brokers, divided by the requests that they served.
@@ -81,53 +77,64 @@ const CASES: [Case; 6] = [
     Case { title: "Remote WAL", workload: "follower-backlog", brokers: 2, figures: &[SHARDS, COMBINERS, STORES] },
 ];
 
-/// The CPU seconds of one turn of a case.
-struct Turn {
-    /// Per round of the calibration that preceded the turn.
-    calibration: f64,
-    /// Per request, for each of the case's figures.
-    figures: Vec<f64>,
+/// The CPU seconds per request of one figure, in two consecutive turns.
+struct Cost {
+    reference: f64,
+    tested: f64,
 }
 
-/// CPU time per request in rounds of the calibration, by the name of the case and the figure.
-type Costs = BTreeMap<String, f64>;
+impl Cost {
+    fn increase_percent(&self) -> f64 {
+        (self.tested / self.reference - 1.0) * 100.0
+    }
+}
+
+/// The clusters of one binary.
+struct Clusters {
+    single: Cluster,
+    replicated: Cluster,
+}
+
+impl Clusters {
+    fn start(options: &Options) -> Result<Self, BenchError> {
+        Ok(Self {
+            single: Cluster::start(&ClusterSpec::without_bucket(Product::Sakia, 1, &[]), options)?,
+            replicated: Cluster::start(&ClusterSpec::sakia(&[]), options)?,
+        })
+    }
+}
 
 pub(crate) fn run(args: &CpuArgs, options: &Options) -> Result<(), BenchError> {
-    let path = repository().join(BASELINE_FILE);
-    let baseline = if args.record || options.quick { None } else { Some(read_baseline(&path)?) };
-    let costs = measure_costs(options)?;
-    if args.record {
-        let json = serde_json::to_string_pretty(&costs).expect("a map with string keys is valid JSON");
-        write_file(&path, json + "\n")?;
-        println!("recorded the baseline in {BASELINE_FILE}");
+    let reference = match &args.reference {
+        Some(binary) => binary.clone(),
+        None if options.quick => options.sakia(),
+        None => reference::find_or_build()?,
+    };
+    println!("comparing {} with {}", options.sakia().display(), reference.display());
+    let costs = measure_costs(reference, options)?;
+    for (name, cost) in &costs {
+        let change = format!("{name}, {:.2} to {:.2} µs", cost.reference * 1e6, cost.tested * 1e6);
+        AtMost(TOLERANCE_PERCENT).print(&format!("{change:<68}"), cost.increase_percent(), "%");
     }
-    baseline.map_or(Ok(()), |baseline| compare(&costs, &baseline))
+    if options.quick { Ok(()) } else { check(&costs) }
 }
 
-fn read_baseline(path: &Path) -> Result<Costs, BenchError> {
-    let failed = |error: String| BenchError::new(format!("failed to read {BASELINE_FILE}: {error}; use --record"));
-    let json = fs::read(path).map_err(|error| failed(error.to_string()))?;
-    serde_json::from_slice(&json).map_err(|error| failed(error.to_string()))
-}
-
-fn measure_costs(options: &Options) -> Result<Costs, BenchError> {
+/// Returns the name and the median cost of each figure of each case.
+fn measure_costs(reference: PathBuf, options: &Options) -> Result<Vec<(String, Cost)>, BenchError> {
     // The clusters inherit the affinity, so each broker has one shard.
     pin_this_process(&CpuSets::detect()?.broker)?;
-    let mut single = Cluster::start(&ClusterSpec::without_bucket(Product::Sakia, 1, &[]), options)?;
-    let mut replicated = Cluster::start(&ClusterSpec::sakia(&[]), options)?;
+    let mut reference = Clusters::start(&options.with_sakia(reference))?;
+    let mut tested = Clusters::start(options)?;
     let turns = take_turns(options.full_or_quick(TURNS, 1), CASES.len(), |index| {
         let case = &CASES[index];
-        case.run_turn(if case.brokers == 1 { &mut single } else { &mut replicated }, options)
+        Ok((case.run_turn(&mut reference, options)?, case.run_turn(&mut tested, options)?))
     })?;
-    let mut costs = Costs::new();
+    let mut costs = Vec::new();
     for (case, turns) in CASES.iter().zip(turns) {
         for (index, figure) in case.figures.iter().enumerate() {
-            let median = median_by(turns.iter().collect(), |turn| turn.figures[index] / turn.calibration);
-            let seconds = median.figures[index];
-            let name = format!("{}: {}", case.title, figure.name);
-            let cost = seconds / median.calibration;
-            println!("{name:<58} {:>7.2} µs {cost:>8.3} calibration rounds", seconds * 1e6);
-            costs.insert(name, (cost * 1e3).round() / 1e3);
+            let pairs = turns.iter().map(|turn| Cost { reference: turn.0[index], tested: turn.1[index] });
+            let median = median_by(pairs.collect(), Cost::increase_percent);
+            costs.push((format!("{}: {}", case.title, figure.name), median));
         }
     }
     Ok(costs)
@@ -151,10 +158,11 @@ impl Case {
         Ok(load)
     }
 
-    /// Runs the load on a new topic, so that no turn inherits deferred segment writes from an earlier one.
-    fn run_turn(&self, cluster: &mut Cluster, options: &Options) -> Result<Turn, BenchError> {
+    /// Runs the load on a new topic, so that no turn inherits deferred segment writes from an earlier one. Returns the
+    /// CPU seconds per request for each figure.
+    fn run_turn(&self, clusters: &mut Clusters, options: &Options) -> Result<Vec<f64>, BenchError> {
+        let cluster = if self.brokers == 1 { &mut clusters.single } else { &mut clusters.replicated };
         let load = self.load(options)?;
-        let calibration = calibration::cpu_seconds_per_round()?;
         let topic = cluster.create_topic_for(&load, &[])?;
         cluster.settle()?;
         let metrics = Metrics::read(&cluster.brokers)?;
@@ -176,7 +184,7 @@ impl Case {
             figures.push(seconds / requests);
         }
         cluster.delete_topic(&topic)?;
-        Ok(Turn { calibration, figures })
+        Ok(figures)
     }
 }
 
@@ -186,26 +194,16 @@ impl Figure {
     }
 }
 
-/// Prints the change of each cost, and fails if any has grown beyond the tolerance.
-fn compare(costs: &Costs, baseline: &Costs) -> Result<(), BenchError> {
-    if !costs.keys().eq(baseline.keys()) {
-        return Err(BenchError::new(format!("{BASELINE_FILE} has other figures than this scenario; use --record")));
-    }
-    println!("change from the baseline:");
-    let mut regressions = Vec::new();
-    for (name, cost) in costs {
-        let increase_percent = (cost / baseline[name] - 1.0) * 100.0;
-        AtMost(TOLERANCE_PERCENT).print(name, increase_percent, "%");
-        if increase_percent > TOLERANCE_PERCENT {
-            regressions.push(name);
-        }
-    }
+/// Fails if any cost has grown beyond the tolerance.
+fn check(costs: &[(String, Cost)]) -> Result<(), BenchError> {
+    let regressions: Vec<&String> =
+        costs.iter().filter(|(_, cost)| cost.increase_percent() > TOLERANCE_PERCENT).map(|(name, _)| name).collect();
     if regressions.is_empty() {
         return Ok(());
     }
     Err(BenchError::new(format!(
-        "the CPU time of {regressions:?} is more than {TOLERANCE_PERCENT} % above the baseline; if that is intended, \
-         run `cargo xtask perf cpu --record`"
+        "the CPU time of {regressions:?} is more than {TOLERANCE_PERCENT} % above that of the reference; if that is \
+         intended, change the commit in perf/src/scenarios/cpu_regression/reference.rs"
     )))
 }
 
@@ -213,21 +211,11 @@ fn compare(costs: &Costs, baseline: &Costs) -> Result<(), BenchError> {
 mod tests {
     use super::*;
 
-    fn costs(entries: &[(&str, f64)]) -> Costs {
-        entries.iter().map(|&(name, cost)| (name.to_owned(), cost)).collect()
-    }
-
     #[test]
     fn only_costs_beyond_the_tolerance_are_regressions() {
-        let baseline = costs(&[("faster", 2.0), ("slower", 2.0)]);
-        compare(&costs(&[("faster", 0.5), ("slower", 2.2)]), &baseline).unwrap();
-        let error = compare(&costs(&[("faster", 0.5), ("slower", 3.0)]), &baseline).unwrap_err().to_string();
+        let cost = |name: &str, tested| (name.to_owned(), Cost { reference: 2.0, tested });
+        check(&[cost("faster", 0.5), cost("slower", 2.2)]).unwrap();
+        let error = check(&[cost("faster", 0.5), cost("slower", 3.0)]).unwrap_err().to_string();
         assert!(error.contains("slower") && !error.contains("faster"), "{error}");
-    }
-
-    #[test]
-    fn baseline_with_other_figures_is_rejected() {
-        let error = compare(&costs(&[("new", 1.0)]), &costs(&[("old", 1.0)])).unwrap_err().to_string();
-        assert!(error.contains("other figures"), "{error}");
     }
 }
