@@ -1,9 +1,13 @@
-//! Produced record batches. Followers, log recovery and the cleaner must be able to read whatever a leader accepts.
+//! Produced record batches. Followers, log recovery and the cleaner must be able to read whatever a leader accepts,
+//! and the buffered validation must agree with the streaming one.
+
+use std::cell::RefCell;
 
 use bytes::Bytes;
 use sakia_protocol::batch::{
-    BatchBuilder, BatchRecords, CRC_START, CheckLimits, CheckedBatch, Compression, CompressionLevel, NewRecord,
-    NullKeys, RawBatch, TimestampRule, TimestampSource, ValidatedBatch, check_replicated,
+    BatchBuilder, BatchRecords, CRC_START, CheckLimits, CheckedBatch, Compression, CompressionLevel,
+    DecompressionBuffer, NewRecord, NullKeys, RawBatch, TimestampRule, TimestampSource, ValidatedBatch,
+    check_replicated,
 };
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::produce_view::PRODUCE_VERSIONS;
@@ -16,6 +20,11 @@ const LIMITS: CheckLimits = CheckLimits {
     timestamps: TimestampRule::Within { earliest_ms: i64::MIN, latest_ms: i64::MAX },
     null_keys: NullKeys::Allowed,
 };
+
+thread_local! {
+    /// As in a shard, the buffer keeps what earlier batches have left in it.
+    static BUFFER: RefCell<DecompressionBuffer> = RefCell::default();
+}
 
 /// Returns a batch of three records.
 pub(crate) fn sample(codec: Compression) -> CheckedBatch {
@@ -44,7 +53,28 @@ pub(crate) fn run(input: &[u8]) -> bool {
 /// Validates a batch for a topic with `compression.type` set to `target`, or to `producer`.
 fn validate(bytes: &Bytes, target: Option<CompressionLevel>) -> Option<CheckedBatch> {
     let framed = RawBatch::new(bytes).framed(*PRODUCE_VERSIONS.end()).ok()?;
-    match framed.validate(&LIMITS, target).ok()? {
+    let buffered = BUFFER.with_borrow_mut(|buffer| framed.clone().validate_buffered(&LIMITS, target, buffer));
+    match (buffered, framed.validate(&LIMITS, target)) {
+        (Ok(buffered), Ok(streamed)) => {
+            let buffered = convert(buffered);
+            let streamed = convert(streamed);
+            let summary = |batch: &CheckedBatch| (batch.bytes().clone(), batch.max_timestamp_ms());
+            assert_eq!(buffered.as_ref().map(summary), streamed.as_ref().map(summary));
+            buffered
+        }
+        (Err(buffered), Err(streamed)) => {
+            // A broker repeats the validation of such a batch by streaming, and reports that error.
+            if !buffered.exceeds_work_limit {
+                assert_eq!((buffered.code, buffered.records), (streamed.code, streamed.records));
+            }
+            None
+        }
+        (buffered, streamed) => panic!("the validations disagree: buffered {buffered:?}, streamed {streamed:?}"),
+    }
+}
+
+fn convert(batch: ValidatedBatch) -> Option<CheckedBatch> {
+    match batch {
         ValidatedBatch::Unchanged(batch) => Some(batch),
         ValidatedBatch::Convert(conversion) => conversion.run().ok(),
     }

@@ -1,12 +1,13 @@
 //! Validates produced batches and converts them to their topic's codec, without stalling the shard.
 //!
-//! An ordinary batch is validated at once. The size of a batch says little about its cost, so validation starts with
-//! low limits on the decompressed size and on the number of records plus headers. If the batch exceeds them, it is
-//! repeated on the blocking pool, first with medium limits and then with the full ones. All but small conversions run
-//! there too. See docs/design/compression.md.
+//! An ordinary batch is validated at once, in the shard's decompression buffer. The size of a batch says little about
+//! its cost, so validation starts with low limits on the decompressed size and on the number of records plus headers.
+//! If the batch exceeds them, it is streamed on the blocking pool, first with medium limits and then with the full
+//! ones. All but small conversions run there too. See docs/design/compression.md.
 //!
 //! Waiting does not reorder batches, because the connection does not start its next request in the meantime.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use sakia_config::{BrokerConfig, TopicConfig};
@@ -15,8 +16,8 @@ use sakia_io::{LogRateLimiter, TaskPriority, maybe_yield, now, oneshot, spawn, w
 use sakia_log::limits::PRODUCED_BATCH_BYTES_MAX;
 use sakia_network::offload::Offload;
 use sakia_protocol::batch::{
-    BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, FramedBatch, INLINE_BATCH_ELEMENTS_MAX,
-    INLINE_DECOMPRESSION_BYTES_MAX, NullKeys, TimestampRule, TimestampType, ValidatedBatch,
+    BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, DecompressionBuffer, FramedBatch,
+    INLINE_BATCH_ELEMENTS_MAX, INLINE_DECOMPRESSION_BYTES_MAX, NullKeys, TimestampRule, TimestampType, ValidatedBatch,
 };
 use sakia_replica::partition::messages::PartitionError;
 
@@ -45,6 +46,8 @@ pub(super) struct ValidationResources {
     /// calls. There are two so that a batch within the medium limits never waits for one that takes seconds.
     medium_queue: Offload,
     large_queue: Offload,
+    /// It holds at most [`INLINE_DECOMPRESSION_BYTES_MAX`] of records.
+    decompression_buffer: RefCell<DecompressionBuffer>,
     converted_memory: Rc<Semaphore>,
     rejection_log_limiter: LogRateLimiter,
 }
@@ -54,6 +57,7 @@ impl ValidationResources {
         Self {
             medium_queue: Offload::default(),
             large_queue: Offload::default(),
+            decompression_buffer: RefCell::default(),
             converted_memory: Semaphore::new(CONVERTED_BYTES_MAX),
             rejection_log_limiter: LogRateLimiter::default(),
         }
@@ -110,19 +114,10 @@ impl BatchRules {
         Self { limits, target: topic.compression.target() }
     }
 
-    /// Validates `batch`, or returns `None` if it exceeds `decompressed_bytes_max` or `elements_max`.
-    fn try_validate(
-        &self,
-        batch: &FramedBatch,
-        decompressed_bytes_max: usize,
-        elements_max: usize,
-    ) -> Option<Result<ValidatedBatch, BatchError>> {
+    /// Returns the limits of an attempt that ends early if the batch needs more work than this.
+    fn with_work_limits(&self, decompressed_bytes_max: usize, elements_max: usize) -> CheckLimits {
         let decompressed_bytes_max = decompressed_bytes_max.min(self.limits.decompressed_bytes_max);
-        let limits = CheckLimits { decompressed_bytes_max, elements_max, ..self.limits };
-        match batch.clone().validate(&limits, self.target) {
-            Err(error) if error.exceeds_work_limit => None,
-            validated => Some(validated),
-        }
+        CheckLimits { decompressed_bytes_max, elements_max, ..self.limits }
     }
 }
 
@@ -160,11 +155,12 @@ impl<'a> BatchValidator<'a> {
         }
         // A record or header takes at least two bytes, so a small uncompressed batch needs no second attempt.
         let validated = if batch.is_compressed() || bytes / 2 > INLINE_BATCH_ELEMENTS_MAX {
-            let Some(validated) = rules.try_validate(&batch, INLINE_DECOMPRESSION_BYTES_MAX, INLINE_BATCH_ELEMENTS_MAX)
-            else {
-                return Validation::Deferred(DeferredWork::Validate(batch));
-            };
-            validated
+            let limits = rules.with_work_limits(INLINE_DECOMPRESSION_BYTES_MAX, INLINE_BATCH_ELEMENTS_MAX);
+            let buffer = &mut self.resources.decompression_buffer.borrow_mut();
+            match batch.clone().validate_buffered(&limits, rules.target, buffer) {
+                Err(error) if error.exceeds_work_limit => return Validation::Deferred(DeferredWork::Validate(batch)),
+                validated => validated,
+            }
         } else {
             batch.validate(&rules.limits, rules.target)
         };
@@ -196,13 +192,12 @@ impl<'a> BatchValidator<'a> {
             DeferredWork::Convert(conversion) => conversion,
             DeferredWork::Validate(batch) => {
                 let copy = batch.clone();
-                let attempt = move || rules.try_validate(&copy, MEDIUM_DECOMPRESSION_BYTES_MAX, MEDIUM_ELEMENTS_MAX);
-                let validated = if let Some(validated) = queue.run(attempt).await {
-                    validated
-                } else {
+                let limits = rules.with_work_limits(MEDIUM_DECOMPRESSION_BYTES_MAX, MEDIUM_ELEMENTS_MAX);
+                let mut validated = queue.run(move || copy.validate(&limits, rules.target)).await;
+                if validated.as_ref().is_err_and(|error| error.exceeds_work_limit) {
                     queue = &resources.large_queue;
-                    queue.run(move || batch.validate(&rules.limits, rules.target)).await
-                };
+                    validated = queue.run(move || batch.validate(&rules.limits, rules.target)).await;
+                }
                 match validated? {
                     ValidatedBatch::Unchanged(batch) => return Ok(batch),
                     ValidatedBatch::Convert(conversion) => conversion,

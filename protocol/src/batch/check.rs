@@ -7,11 +7,12 @@
 //! one batch with a valid CRC and `record_count` well-formed records at offsets `0..record_count`.
 //!
 //! Validation makes one pass for the CRC and one over the records (about 20 ns per record). It neither copies nor
-//! allocates unless the batch is compressed.
+//! allocates unless the batch is compressed. A compressed batch is either decompressed at once into a reused buffer,
+//! which is faster, or streamed, which needs little memory at any size.
 
 use bytes::Bytes;
 
-use super::compression::{Compression, CompressionLevel, Decompressor};
+use super::compression::{Compression, CompressionLevel, DecompressionBuffer, Decompressor};
 use super::conversion::Conversion;
 use super::crc;
 use super::error::BatchError;
@@ -169,6 +170,30 @@ impl FramedBatch {
         limits: &CheckLimits,
         target: Option<CompressionLevel>,
     ) -> Result<ValidatedBatch, BatchError> {
+        self.validate_with(limits, target, None)
+    }
+
+    /// Validates like [`Self::validate`], but decompresses all records into `buffer` before it parses them. The buffer
+    /// can grow to [`CheckLimits::decompressed_bytes_max`].
+    ///
+    /// # Errors
+    /// Rejects the same batches as [`Self::validate`]. The error code differs only for a batch that is malformed and
+    /// also exceeds a work limit, because the two methods may not notice the same defect first.
+    pub fn validate_buffered(
+        self,
+        limits: &CheckLimits,
+        target: Option<CompressionLevel>,
+        buffer: &mut DecompressionBuffer,
+    ) -> Result<ValidatedBatch, BatchError> {
+        self.validate_with(limits, target, Some(buffer))
+    }
+
+    fn validate_with(
+        self,
+        limits: &CheckLimits,
+        target: Option<CompressionLevel>,
+        buffer: Option<&mut DecompressionBuffer>,
+    ) -> Result<ValidatedBatch, BatchError> {
         let Self { bytes, header } = &self;
         let base_offset = read_i64(header, at::BASE_OFFSET);
         if base_offset != 0 {
@@ -210,16 +235,16 @@ impl FramedBatch {
 
         let header = BatchHeader::parse(bytes).map_err(|error| BatchError::invalid(error.to_string()))?;
         let body = &bytes[HEADER_LEN..];
+        let stream_error = |error| to_batch_error(RecordParseError::Stream(error), 0);
         let records = if compression == Compression::None {
             validate_records(SliceSource::new(body), &header, limits)?
+        } else if let Some(buffer) = buffer {
+            let records = buffer.decompress(compression, body, limits.decompressed_bytes_max).map_err(stream_error)?;
+            validate_records(SliceSource::new(records).with_record_limit(limits.record_bytes_max), &header, limits)?
         } else {
-            let stream = Decompressor::new(compression, body, limits.decompressed_bytes_max)
-                .map_err(|e| to_batch_error(RecordParseError::Stream(e), 0))?;
-            validate_records(
-                DecompressingSource::new(stream).with_record_limit(limits.record_bytes_max),
-                &header,
-                limits,
-            )?
+            let stream = Decompressor::new(compression, body, limits.decompressed_bytes_max).map_err(stream_error)?;
+            let source = DecompressingSource::new(stream).with_record_limit(limits.record_bytes_max);
+            validate_records(source, &header, limits)?
         };
         if records.has_consecutive_offsets && target.is_none_or(|target| target.codec == compression) {
             return Ok(ValidatedBatch::Unchanged(CheckedBatch::new(self.bytes, header, records.max_timestamp_ms)));

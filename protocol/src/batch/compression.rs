@@ -2,16 +2,21 @@
 //!
 //! Compressed input is untrusted. A size declared in the stream is accepted only up to the caller's limit, and output
 //! is produced in chunks until that limit is reached. In addition to the output, gzip and zstd need memory for a window
-//! (zstd reserves up to 128 MiB of address space but touches only the bytes it produces), LZ4 for two blocks of at most
-//! 4 MiB, and Snappy for one block.
+//! (zstd reserves up to 128 MiB of address space but touches only the bytes it produces). A chunk of LZ4 or Snappy is
+//! one block.
+//!
+//! [`DecompressionBuffer`] keeps all chunks, and `Decompressor` only the latest. Both get them from the same `Decoder`,
+//! so they accept the same input.
 
 use std::io::{self, Read, Write};
 
 use thiserror::Error;
+use zstd::zstd_safe::{DCtx, ResetDirective};
 
 use super::gzip::GzipMembers;
 use super::lz4_frame::Lz4Frame;
 use super::snappy::SnappyBlocks;
+use super::zstd_context::reusable_output_len;
 
 /// The limit with which stored batches are decompressed. Only corrupt data reaches it.
 ///
@@ -133,19 +138,22 @@ pub enum DecompressError {
     Corrupt { codec: &'static str, reason: String },
 }
 
-/// Decompresses `input` into a new buffer of at most `output_len_max` bytes.
-pub fn decompress(codec: Compression, input: &[u8], output_len_max: usize) -> Result<Vec<u8>, DecompressError> {
-    let mut stream = Decompressor::new(codec, input, output_len_max)?;
-    let mut output = Vec::with_capacity(input.len().saturating_mul(4).min(output_len_max));
-    loop {
-        let chunk = stream.fill()?;
-        if chunk.is_empty() {
-            return Ok(output);
-        }
-        output.extend_from_slice(chunk);
-        let used = chunk.len();
-        stream.consume(used);
+impl DecompressError {
+    pub(super) fn corrupt(codec: Compression, reason: impl ToString) -> Self {
+        Self::Corrupt { codec: codec.name(), reason: reason.to_string() }
     }
+}
+
+/// Decompresses `input` into a new buffer of at most `output_len_max` bytes.
+///
+/// # Errors
+/// A [`DecompressError`] if the stream is corrupt or truncated, or exceeds the limit.
+pub fn decompress(codec: Compression, input: &[u8], output_len_max: usize) -> Result<Vec<u8>, DecompressError> {
+    // The read that finds the end of the stream needs space too.
+    let mut output = Vec::with_capacity(input.len().saturating_mul(4).min(output_len_max) + CHUNK_LEN);
+    let len = Decoder::new(codec, input, output_len_max, None)?.read_to_end(&mut output)?;
+    output.truncate(len);
+    Ok(output)
 }
 
 /// Compresses `input` at the codec's default level.
@@ -157,57 +165,70 @@ pub fn compress(codec: Compression, input: &[u8]) -> Vec<u8> {
     output
 }
 
+/// Decompresses one batch after the other, and keeps its memory in between.
+///
+/// It retains as much as the largest output, and as much again for the window of zstd. It allocates nothing before its
+/// first use.
+#[derive(Default)]
+pub struct DecompressionBuffer {
+    bytes: Vec<u8>,
+    zstd: Option<DCtx<'static>>,
+}
+
+impl DecompressionBuffer {
+    /// Returns the whole output of `input`, which replaces that of the previous call.
+    ///
+    /// # Errors
+    /// A [`DecompressError`] if the stream is corrupt or truncated, or exceeds `output_len_max` bytes.
+    pub fn decompress(
+        &mut self,
+        codec: Compression,
+        input: &[u8],
+        output_len_max: usize,
+    ) -> Result<&[u8], DecompressError> {
+        if codec == Compression::Zstd
+            && let Some(reusable_len) = reusable_output_len(input)
+        {
+            let context = self.zstd.get_or_insert_with(DCtx::create);
+            // The previous frame may have been abandoned halfway.
+            context.reset(ResetDirective::SessionOnly).expect("a session can always be reset");
+            let decoder = Decoder::new(codec, input, reusable_len.min(output_len_max), Some(context))?;
+            match decoder.read_to_end(&mut self.bytes) {
+                Err(DecompressError::TooLarge { .. }) if reusable_len < output_len_max => {}
+                result => return result.map(|len| &self.bytes[..len]),
+            }
+        }
+        let len = Decoder::new(codec, input, output_len_max, None)?.read_to_end(&mut self.bytes)?;
+        Ok(&self.bytes[..len])
+    }
+}
+
 /// A streaming decompressor that yields its output in chunks and enforces a size limit.
 pub(super) struct Decompressor<'a> {
-    codec: Compression,
-    stream: Stream<'a>,
+    decoder: Decoder<'a>,
     /// The current output chunk, of which `chunk[used..filled]` has not been consumed yet.
     chunk: Vec<u8>,
     used: usize,
     filled: usize,
-    produced: usize,
-    output_len_max: usize,
-}
-
-/// The size of an output chunk in bytes.
-const CHUNK_LEN: usize = 16 << 10;
-
-enum Stream<'a> {
-    Plain(&'a [u8]),
-    Gzip(GzipMembers<'a>),
-    Snappy(SnappyBlocks<'a>),
-    Lz4(Box<Lz4Frame<'a>>),
-    Zstd(Box<zstd::stream::read::Decoder<'static, &'a [u8]>>),
 }
 
 impl<'a> Decompressor<'a> {
     pub(super) fn new(codec: Compression, input: &'a [u8], output_len_max: usize) -> Result<Self, DecompressError> {
-        let corrupt = |error: io::Error| DecompressError::Corrupt { codec: codec.name(), reason: error.to_string() };
-        let stream = match codec {
-            Compression::None => Stream::Plain(input),
-            Compression::Gzip => Stream::Gzip(GzipMembers::new(input)),
-            Compression::Snappy => Stream::Snappy(SnappyBlocks::new(input)),
-            Compression::Lz4 => Stream::Lz4(Box::new(Lz4Frame::new(input).map_err(corrupt)?)),
-            Compression::Zstd => {
-                Stream::Zstd(Box::new(zstd::stream::read::Decoder::with_buffer(input).map_err(corrupt)?))
-            }
-        };
-        Ok(Self { codec, stream, chunk: Vec::new(), used: 0, filled: 0, produced: 0, output_len_max })
+        let decoder = Decoder::new(codec, input, output_len_max, None)?;
+        Ok(Self { decoder, chunk: Vec::new(), used: 0, filled: 0 })
     }
 
     /// Returns the unconsumed output, decompressing more if necessary. An empty slice marks the end of the stream.
+    #[inline]
     pub(super) fn fill(&mut self) -> Result<&[u8], DecompressError> {
         if self.used == self.filled {
+            self.filled = self.decoder.read_chunk(&mut self.chunk, 0)?;
             self.used = 0;
-            self.filled = self.produce()?;
-            self.produced = self.produced.saturating_add(self.filled);
-            if self.produced > self.output_len_max {
-                return Err(DecompressError::TooLarge { output_len_max: self.output_len_max });
-            }
         }
         Ok(&self.chunk[self.used..self.filled])
     }
 
+    #[inline]
     pub(super) fn consume(&mut self, len: usize) {
         self.used += len;
         assert!(self.used <= self.filled, "consumed more bytes than were decompressed");
@@ -215,26 +236,96 @@ impl<'a> Decompressor<'a> {
 
     /// Returns the number of output bytes that have been consumed.
     pub(super) fn position(&self) -> usize {
-        self.produced - (self.filled - self.used)
+        self.decoder.produced - (self.filled - self.used)
+    }
+}
+
+/// The size of an output chunk in bytes, for the codecs that do not deliver whole blocks.
+const CHUNK_LEN: usize = 16 << 10;
+
+/// The decoder of any codec, with the limit on its output.
+struct Decoder<'a> {
+    codec: Compression,
+    stream: Stream<'a>,
+    produced: usize,
+    output_len_max: usize,
+}
+
+enum Stream<'a> {
+    Plain(&'a [u8]),
+    Gzip(GzipMembers<'a>),
+    Snappy(SnappyBlocks<'a>),
+    Lz4(Lz4Frame<'a>),
+    Zstd(zstd::stream::read::Decoder<'a, &'a [u8]>),
+}
+
+impl<'a> Decoder<'a> {
+    fn new(
+        codec: Compression,
+        input: &'a [u8],
+        output_len_max: usize,
+        zstd_context: Option<&'a mut DCtx<'static>>,
+    ) -> Result<Self, DecompressError> {
+        let stream = match codec {
+            Compression::None => Stream::Plain(input),
+            Compression::Gzip => Stream::Gzip(GzipMembers::new(input)),
+            Compression::Snappy => Stream::Snappy(SnappyBlocks::new(input)),
+            Compression::Lz4 => Stream::Lz4(Lz4Frame::new(input)?),
+            Compression::Zstd => Stream::Zstd(match zstd_context {
+                Some(context) => zstd::stream::read::Decoder::with_context(input, context),
+                None => zstd::stream::read::Decoder::with_buffer(input)
+                    .map_err(|error| DecompressError::corrupt(codec, error))?,
+            }),
+        };
+        Ok(Self { codec, stream, produced: 0, output_len_max })
     }
 
-    fn produce(&mut self) -> Result<usize, DecompressError> {
-        if let Stream::Snappy(blocks) = &mut self.stream {
-            let remaining = self.output_len_max - self.produced;
-            return blocks.next_block(&mut self.chunk, remaining).map_err(|error| match error {
-                DecompressError::TooLarge { .. } => DecompressError::TooLarge { output_len_max: self.output_len_max },
-                corrupt => corrupt,
-            });
-        }
-        self.chunk.resize(CHUNK_LEN, 0);
+    /// Writes the whole output to the start of `buffer`, and returns its length. The buffer may be longer.
+    fn read_to_end(mut self, buffer: &mut Vec<u8>) -> Result<usize, DecompressError> {
+        while self.read_chunk(buffer, self.produced)? > 0 {}
+        Ok(self.produced)
+    }
+
+    /// Writes the next chunk to `buffer` from position `start`, and returns its length, or 0 at the end of the stream.
+    fn read_chunk(&mut self, buffer: &mut Vec<u8>, start: usize) -> Result<usize, DecompressError> {
+        let codec = self.codec;
+        let corrupt = |error: io::Error| DecompressError::corrupt(codec, error);
+        let remaining = self.output_len_max - self.produced;
+        let output = OutputSpace { buffer, start };
         let result = match &mut self.stream {
-            Stream::Plain(rest) => rest.read(&mut self.chunk),
-            Stream::Gzip(reader) => reader.read(&mut self.chunk),
-            Stream::Lz4(reader) => reader.read(&mut self.chunk),
-            Stream::Zstd(reader) => reader.read(&mut self.chunk),
-            Stream::Snappy(_) => unreachable!("snappy is handled above"),
+            Stream::Plain(rest) => rest.read(output.take(CHUNK_LEN)).map_err(corrupt),
+            Stream::Gzip(members) => members.read(output.take(CHUNK_LEN)).map_err(corrupt),
+            Stream::Snappy(blocks) => blocks.next_block(output, remaining),
+            Stream::Lz4(frame) => frame.next_block(output, remaining),
+            Stream::Zstd(frames) => frames.read(output.take(CHUNK_LEN)).map_err(corrupt),
         };
-        result.map_err(|error| DecompressError::Corrupt { codec: self.codec.name(), reason: error.to_string() })
+        match result {
+            Ok(len) if len <= remaining => {
+                self.produced += len;
+                Ok(len)
+            }
+            Ok(_) | Err(DecompressError::TooLarge { .. }) => {
+                Err(DecompressError::TooLarge { output_len_max: self.output_len_max })
+            }
+            Err(corrupt) => Err(corrupt),
+        }
+    }
+}
+
+/// The place in a buffer at which a decoder writes its next chunk.
+pub(super) struct OutputSpace<'a> {
+    pub(super) buffer: &'a mut Vec<u8>,
+    pub(super) start: usize,
+}
+
+impl<'a> OutputSpace<'a> {
+    /// Returns `len` bytes of any content. The buffer never shrinks, so that each of its bytes is zeroed only once.
+    pub(super) fn take(self, len: usize) -> &'a mut [u8] {
+        let end = self.start + len;
+        if self.buffer.len() < end {
+            self.buffer.resize(end, 0);
+        }
+        &mut self.buffer[self.start..end]
     }
 }
 
@@ -300,6 +391,41 @@ mod tests {
                     if let Ok(output) = decompress(codec, &corrupt, 100_000) {
                         assert!(output.len() <= 100_000);
                     }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn reused_buffer_agrees_with_the_streaming_decompressor_after_any_failure() {
+        fn stream(codec: Compression, input: &[u8], limit: usize) -> Result<Vec<u8>, DecompressError> {
+            let mut decompressor = Decompressor::new(codec, input, limit)?;
+            let mut output = Vec::new();
+            while let chunk @ [_, ..] = decompressor.fill()? {
+                output.extend_from_slice(chunk);
+                decompressor.consume(output.len() - decompressor.position());
+            }
+            Ok(output)
+        }
+
+        let input = &text()[..150_000];
+        let mut buffer = DecompressionBuffer::default();
+        for codec in Compression::ALL {
+            let compressed = compress(codec, input);
+            for position in (0..compressed.len()).step_by(compressed.len() / 40) {
+                let mut corrupt = compressed.clone();
+                corrupt[position] ^= 0x55;
+                let cases = [
+                    (&corrupt[..], input.len()),
+                    (&compressed[..position], input.len()),
+                    (&compressed[..], position),
+                    (&compressed[..], input.len()),
+                ];
+                for (bytes, limit) in cases {
+                    let buffered = buffer.decompress(codec, bytes, limit).map(<[u8]>::to_vec);
+                    let streamed = stream(codec, bytes, limit);
+                    let [buffered, streamed] = [buffered, streamed].map(|it| it.map_err(|error| error.to_string()));
+                    assert!(buffered == streamed, "{codec:?} at {position}: {:?}", [buffered.err(), streamed.err()]);
                 }
             }
         }

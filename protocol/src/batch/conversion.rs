@@ -5,6 +5,9 @@
 //!
 //! The records stream from the decompressor into the compressor. Apart from the state of the codecs, a conversion holds
 //! only its output, and it stops when that exceeds the size limit.
+//!
+//! The records are not assumed to be those that were validated. A zstd frame with a match outside its window can
+//! decompress differently each time.
 
 use std::io::{self, BufWriter, Write};
 
@@ -18,8 +21,6 @@ use super::placed::CheckedBatch;
 use super::record::{put_varint, put_varlong};
 use super::validate::ValidRecords;
 use crate::api::error::ErrorCode;
-
-const VALIDATED: &str = "the records have been validated";
 
 /// A valid batch that cannot be stored as the producer sent it.
 #[derive(Debug)]
@@ -40,11 +41,17 @@ impl Conversion {
     /// Returns the converted batch. It keeps the producer fields, the transactional flag and the timestamps.
     ///
     /// # Errors
-    /// `MESSAGE_TOO_LARGE` if the result exceeds the size limit with which the batch was validated.
+    /// `MESSAGE_TOO_LARGE` if the result exceeds the size limit with which the batch was validated, and
+    /// `INVALID_RECORD` if the records can no longer be read.
     pub fn run(self) -> Result<CheckedBatch, BatchError> {
         let mut output = LimitedWriter { bytes: vec![0; HEADER_LEN], len_max: self.batch_bytes_max };
-        let written = self.target.compress_stream(self.new_records_len(), &mut output, |to| self.write_records(to));
-        if written.is_err() {
+        let written = self
+            .new_records_len()
+            .and_then(|len| self.target.compress_stream(len, &mut output, |to| self.write_records(to)));
+        if let Err(error) = written {
+            if error.kind() == io::ErrorKind::InvalidData {
+                return Err(BatchError::invalid("batch does not decompress to the same records twice"));
+            }
             let codec = self.target.codec.name();
             let len_max = self.batch_bytes_max;
             let message = format!("batch exceeds the maximum of {len_max} bytes after conversion to {codec}");
@@ -61,25 +68,26 @@ impl Conversion {
     }
 
     /// Returns the number of bytes that [`Self::write_records`] writes.
-    fn new_records_len(&self) -> usize {
+    fn new_records_len(&self) -> io::Result<usize> {
         if self.records.has_consecutive_offsets {
-            return self.records.len;
+            return Ok(self.records.len);
         }
-        renumber(&mut self.open(), self.header.record_count, &mut io::sink()).expect("the sink does not fail")
+        renumber(&mut self.open()?, self.header.record_count, &mut io::sink())
     }
 
     fn write_records(&self, output: &mut dyn Write) -> io::Result<()> {
         if self.records.has_consecutive_offsets {
-            return copy(&mut self.open(), self.records.len, output);
+            return copy(&mut self.open()?, self.records.len, output);
         }
         let mut buffered = BufWriter::new(output);
-        renumber(&mut self.open(), self.header.record_count, &mut buffered)?;
+        renumber(&mut self.open()?, self.header.record_count, &mut buffered)?;
         // Flushing would make the compressor end its block.
         buffered.into_inner().map(drop).map_err(io::IntoInnerError::into_error)
     }
 
-    fn open(&self) -> Decompressor<'_> {
-        Decompressor::new(self.header.compression(), &self.bytes[HEADER_LEN..], self.records.len).expect(VALIDATED)
+    fn open(&self) -> io::Result<Decompressor<'_>> {
+        Decompressor::new(self.header.compression(), &self.bytes[HEADER_LEN..], self.records.len)
+            .map_err(|_| unreadable())
     }
 }
 
@@ -89,16 +97,16 @@ fn renumber(input: &mut Decompressor<'_>, count: u32, output: &mut impl Write) -
     let mut fields = Vec::new();
     let mut written = 0;
     for index in 0..count {
-        let len = read_varint(|| read_byte(input))?.and_then(|len| usize::try_from(len).ok()).expect(VALIDATED);
+        let len = read_varint(|| read_byte(input))?.and_then(|len| usize::try_from(len).ok()).ok_or_else(unreadable)?;
         let end = input.position() + len;
         fields.clear();
         fields.push(read_byte(input)?);
-        put_varlong(&mut fields, read_varlong(|| read_byte(input))?.expect(VALIDATED));
+        put_varlong(&mut fields, read_varlong(|| read_byte(input))?.ok_or_else(unreadable)?);
         read_varint(|| read_byte(input))?;
         put_varlong(&mut fields, i64::from(index));
-        let rest = end - input.position();
+        let rest = end.checked_sub(input.position()).ok_or_else(unreadable)?;
         length.clear();
-        put_varint(&mut length, i32::try_from(fields.len() + rest).expect("record must be smaller than 2 GiB"));
+        put_varint(&mut length, i32::try_from(fields.len() + rest).map_err(|_| unreadable())?);
         output.write_all(&length)?;
         output.write_all(&fields)?;
         copy(input, rest, output)?;
@@ -115,14 +123,20 @@ fn read_byte(input: &mut Decompressor<'_>) -> io::Result<u8> {
 
 fn copy(input: &mut Decompressor<'_>, mut len: usize, output: &mut (impl Write + ?Sized)) -> io::Result<()> {
     while len > 0 {
-        let chunk = input.fill().expect(VALIDATED);
+        let chunk = input.fill().map_err(|_| unreadable())?;
         let used = chunk.len().min(len);
-        assert!(used > 0, "{VALIDATED}");
+        if used == 0 {
+            return Err(unreadable());
+        }
         output.write_all(&chunk[..used])?;
         input.consume(used);
         len -= used;
     }
     Ok(())
+}
+
+fn unreadable() -> io::Error {
+    io::ErrorKind::InvalidData.into()
 }
 
 /// A buffer that rejects a write beyond `len_max` bytes.

@@ -10,14 +10,21 @@
 //! ```
 //! All fields are little-endian. Linked blocks and dictionaries are rejected because Java consumers cannot read them.
 //!
-//! The block structure is validated before decompression, because the `lz4_flex` decoder treats the end of its input as
-//! the end of the frame and would accept a truncated frame. Bytes after the frame are rejected although Kafka ignores
-//! them: no producer writes them, and librdkafka consumers get stuck on such a batch.
+//! The checksums are xxHash32 with seed 0. That of the header is the second byte of the hash of bytes 4 and up.
+//!
+//! `lz4_flex` only decompresses the blocks. Its frame decoder accepts a truncated frame, and copies each block twice.
+//! Bytes after the frame are rejected although Kafka ignores them: no producer writes them, and librdkafka consumers
+//! get stuck on such a batch.
 
-use std::io::{self, Read, Write};
+use std::hash::Hasher;
+use std::io::{self, Write};
 
-use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
-use usize_cast::IntoUsize;
+use lz4_flex::block::{DecompressError as BlockError, decompress_into};
+use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
+use twox_hash::XxHash32;
+use usize_cast::{FromUsize, IntoUsize};
+
+use super::compression::{Compression, DecompressError, OutputSpace};
 
 const MAGIC: u32 = 0x184d_2204;
 const VERSION_BITS: u8 = 0b1100_0000;
@@ -28,93 +35,145 @@ const CONTENT_SIZE: u8 = 1 << 3;
 const CONTENT_CHECKSUM: u8 = 1 << 2;
 const RESERVED_OR_DICTIONARY: u8 = 0b11;
 const UNCOMPRESSED_BLOCK: u32 = 1 << 31;
+const END_MARK: u32 = 0;
+/// A bound on the compression ratio of a block. Each further byte of a match's length adds at most 255 to it.
+const RATIO_MAX: usize = 255;
 
 /// Kafka's default level, which selects the fast compressor. Every other level selects LZ4 HC at that level.
 pub(super) const FAST_LEVEL: i32 = 9;
 /// The lowest level at which liblz4's frame encoder uses LZ4 HC.
 const HC_LEVEL_MIN: u32 = 2;
 
-/// A decoder for exactly one LZ4 frame.
+/// A decoder that decompresses exactly one LZ4 frame, one block at a time.
 pub(super) struct Lz4Frame<'a> {
-    reader: FrameDecoder<&'a [u8]>,
-    ended: bool,
+    rest: &'a [u8],
+    block_len_max: usize,
+    has_block_checksums: bool,
+    declared_len: Option<u64>,
+    produced: u64,
+    /// Present if the frame ends with a checksum of its content.
+    content_hasher: Option<XxHash32>,
+    has_ended: bool,
 }
 
 impl<'a> Lz4Frame<'a> {
-    pub(super) fn new(input: &'a [u8]) -> io::Result<Self> {
-        let len = frame_len(input).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
-        if len < input.len() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected bytes after the frame"));
+    /// Validates the frame's header.
+    pub(super) fn new(input: &'a [u8]) -> Result<Self, DecompressError> {
+        let mut rest = input;
+        if take_u32(&mut rest)? != MAGIC {
+            return Err(corrupt("invalid frame magic"));
         }
-        Ok(Self { reader: FrameDecoder::new(input), ended: false })
+        let descriptor = rest;
+        let [flags, block_descriptor] = take_array(&mut rest)?;
+        if flags & VERSION_BITS != VERSION_1 || flags & RESERVED_OR_DICTIONARY != 0 {
+            return Err(corrupt("unsupported frame version or dictionary"));
+        }
+        if flags & INDEPENDENT == 0 {
+            return Err(corrupt("linked blocks are not supported"));
+        }
+        let block_len_max = match block_descriptor {
+            0x40 => 64 << 10,
+            0x50 => 256 << 10,
+            0x60 => 1 << 20,
+            0x70 => 4 << 20,
+            _ => return Err(corrupt("unknown block size")),
+        };
+        let declared_len =
+            if flags & CONTENT_SIZE == 0 { None } else { Some(u64::from_le_bytes(take_array(&mut rest)?)) };
+        let hash = XxHash32::oneshot(0, &descriptor[..descriptor.len() - rest.len()]);
+        if take_array(&mut rest)? != [hash.to_le_bytes()[1]] {
+            return Err(corrupt("wrong header checksum"));
+        }
+        Ok(Self {
+            rest,
+            block_len_max,
+            has_block_checksums: flags & BLOCK_CHECKSUMS != 0,
+            declared_len,
+            produced: 0,
+            content_hasher: (flags & CONTENT_CHECKSUM != 0).then(|| XxHash32::with_seed(0)),
+            has_ended: false,
+        })
     }
 
-    pub(super) fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
-        if self.ended {
+    /// Decompresses the next block and returns its length, or 0 at the end of the frame. It takes at most `len_max`
+    /// bytes of `output`.
+    pub(super) fn next_block(&mut self, output: OutputSpace<'_>, len_max: usize) -> Result<usize, DecompressError> {
+        if self.has_ended {
             return Ok(0);
         }
-        let len = self.reader.read(output)?;
-        // Remember the end, because another read would make the decoder look for a second frame.
-        self.ended = len == 0;
-        // The decoder also reports an empty block as the end. Data after such a block would bypass validation but still
-        // reach consumers.
-        if self.ended && !self.reader.get_ref().is_empty() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "empty block"));
+        let field = take_u32(&mut self.rest)?;
+        if field == END_MARK {
+            return self.finish().map(|()| 0);
         }
-        Ok(len)
+        let stored_len = (field & !UNCOMPRESSED_BLOCK).into_usize();
+        if stored_len > self.block_len_max {
+            return Err(corrupt("block too large"));
+        }
+        let block = self.rest.split_off(..stored_len).ok_or_else(truncated)?;
+        if self.has_block_checksums && take_u32(&mut self.rest)? != XxHash32::oneshot(0, block) {
+            return Err(corrupt("wrong block checksum"));
+        }
+
+        let too_large = DecompressError::TooLarge { output_len_max: len_max };
+        let content = if field & UNCOMPRESSED_BLOCK == 0 {
+            let valid_len_max = self.block_len_max.min(stored_len * RATIO_MAX);
+            let output = output.take(valid_len_max.min(len_max));
+            match decompress_into(block, output) {
+                Ok(len) => &output[..len],
+                Err(BlockError::OutputTooSmall { .. }) if len_max < valid_len_max => return Err(too_large),
+                Err(error) => return Err(corrupt(error)),
+            }
+        } else if stored_len <= len_max {
+            output.take(stored_len).copy_from_slice(block);
+            block
+        } else {
+            return Err(too_large);
+        };
+        // Some readers take an empty block for the end of the frame, and others read on.
+        if content.is_empty() {
+            return Err(corrupt("empty block"));
+        }
+        if let Some(hasher) = &mut self.content_hasher {
+            hasher.write(content);
+        }
+        self.produced += u64::from_usize(content.len());
+        Ok(content.len())
+    }
+
+    /// Validates what follows the end mark.
+    fn finish(&mut self) -> Result<(), DecompressError> {
+        if self.declared_len.is_some_and(|len| len != self.produced) {
+            return Err(corrupt("content does not have the declared size"));
+        }
+        if let Some(hasher) = &self.content_hasher
+            && take_u32(&mut self.rest)? != hasher.finish_32()
+        {
+            return Err(corrupt("wrong content checksum"));
+        }
+        if !self.rest.is_empty() {
+            return Err(corrupt("unexpected bytes after the frame"));
+        }
+        self.has_ended = true;
+        Ok(())
     }
 }
 
-/// Validates the block structure of the frame at the start of `input` and returns its length in bytes.
-fn frame_len(input: &[u8]) -> Result<usize, &'static str> {
-    let (magic, rest) = split(input)?;
-    if u32::from_le_bytes(magic) != MAGIC {
-        return Err("invalid frame magic");
-    }
-    let ([flags, block_descriptor], mut rest) = split(rest)?;
-    if flags & VERSION_BITS != VERSION_1 || flags & RESERVED_OR_DICTIONARY != 0 {
-        return Err("unsupported frame version or dictionary");
-    }
-    if flags & INDEPENDENT == 0 {
-        return Err("linked blocks are not supported");
-    }
-    let block_len_max: usize = match block_descriptor {
-        0x40 => 64 << 10,
-        0x50 => 256 << 10,
-        0x60 => 1 << 20,
-        0x70 => 4 << 20,
-        _ => return Err("unknown block size"),
-    };
-    if flags & CONTENT_SIZE != 0 {
-        rest = skip(rest, 8)?;
-    }
-    rest = skip(rest, 1)?;
-    let block_checksum_len = if flags & BLOCK_CHECKSUMS == 0 { 0 } else { 4 };
-    loop {
-        let (field, after) = split(rest)?;
-        let field = u32::from_le_bytes(field);
-        if field == 0 {
-            rest = after;
-            break;
-        }
-        let len = (field & !UNCOMPRESSED_BLOCK).into_usize();
-        if len > block_len_max {
-            return Err("block too large");
-        }
-        rest = skip(after, len + block_checksum_len)?;
-    }
-    if flags & CONTENT_CHECKSUM != 0 {
-        rest = skip(rest, 4)?;
-    }
-    Ok(input.len() - rest.len())
+fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], DecompressError> {
+    let (head, rest) = bytes.split_first_chunk().ok_or_else(truncated)?;
+    *bytes = rest;
+    Ok(*head)
 }
 
-fn split<const N: usize>(bytes: &[u8]) -> Result<([u8; N], &[u8]), &'static str> {
-    bytes.split_first_chunk().map(|(head, rest)| (*head, rest)).ok_or("truncated frame")
+fn take_u32(bytes: &mut &[u8]) -> Result<u32, DecompressError> {
+    take_array(bytes).map(u32::from_le_bytes)
 }
 
-fn skip(bytes: &[u8], len: usize) -> Result<&[u8], &'static str> {
-    bytes.get(len..).ok_or("truncated frame")
+fn truncated() -> DecompressError {
+    corrupt("truncated frame")
+}
+
+fn corrupt(reason: impl ToString) -> DecompressError {
+    DecompressError::corrupt(Compression::Lz4, reason)
 }
 
 /// Writes the bytes that `write_input` produces as one frame with the options of Kafka's writer.
@@ -142,9 +201,10 @@ pub(super) fn compress_stream(
 
 #[cfg(test)]
 mod tests {
-    use super::super::compression::{Compression, DecompressError, compress, decompress};
+    use std::io::Read;
+
+    use super::super::compression::{compress, decompress};
     use super::*;
-    use usize_cast::FromUsize;
 
     /// The header size of a frame written by `compress`.
     const HEADER_LEN: usize = 7;
@@ -168,6 +228,44 @@ mod tests {
             let packed = frame(info, &input);
             assert_eq!(decompress(Compression::Lz4, &packed, input.len()).unwrap(), input);
         }
+    }
+
+    #[test]
+    fn corrupt_frame_is_accepted_only_if_the_library_reads_the_same_content() {
+        // The second input is stored uncompressed.
+        for input in [&b"lz4 blocks of a client, ".repeat(9)[..], b"short"] {
+            for options in 0..8 {
+                let info = FrameInfo::new()
+                    .block_mode(BlockMode::Independent)
+                    .block_checksums(options & 1 != 0)
+                    .content_checksum(options & 2 != 0)
+                    .content_size((options & 4 != 0).then_some(u64::from_usize(input.len())));
+                let packed = frame(info, input);
+                for bit in 0..8 * packed.len() {
+                    let mut corrupt = packed.clone();
+                    corrupt[bit / 8] ^= 1 << (bit % 8);
+                    if let Ok(output) = decompress(Compression::Lz4, &corrupt, 1 << 20) {
+                        let mut expected = Vec::new();
+                        lz4_flex::frame::FrameDecoder::new(&corrupt[..]).read_to_end(&mut expected).unwrap();
+                        assert_eq!(output, expected, "options {options}, bit {bit}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn block_with_the_highest_ratio_is_accepted_up_to_the_declared_block_size() {
+        let zeros = vec![0; 4 << 20];
+        let info = FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max4MB);
+        let packed = frame(info, &zeros);
+        assert!(decompress(Compression::Lz4, &packed, zeros.len()).unwrap() == zeros);
+        let result = decompress(Compression::Lz4, &packed, zeros.len() - 1);
+        assert!(matches!(result, Err(DecompressError::TooLarge { .. })));
+
+        let small_blocks = [&compress(Compression::Lz4, b"")[..HEADER_LEN], &packed[HEADER_LEN..]].concat();
+        let result = decompress(Compression::Lz4, &small_blocks, zeros.len());
+        assert!(matches!(result, Err(DecompressError::Corrupt { .. })));
     }
 
     #[test]

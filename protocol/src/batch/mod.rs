@@ -32,12 +32,13 @@ mod snappy;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod zstd_context;
 
 pub use build::{BatchBuilder, NewRecord};
 pub use check::{CheckLimits, FramedBatch, NullKeys, RawBatch, TimestampRule, ValidatedBatch};
 pub use compression::{
-    Compression, CompressionLevel, DECOMPRESSED_BYTES_MAX, DecompressError, INLINE_DECOMPRESSION_BYTES_MAX, compress,
-    decompress,
+    Compression, CompressionLevel, DECOMPRESSED_BYTES_MAX, DecompressError, DecompressionBuffer,
+    INLINE_DECOMPRESSION_BYTES_MAX, compress, decompress,
 };
 pub use conversion::Conversion;
 pub use cursor::{MalformedRecord, read_varlong};

@@ -11,8 +11,8 @@
 //! ```
 //! Varints are zigzag-encoded. The layout is that of Kafka's `DefaultRecord`.
 //!
-//! The parser runs after the CRC check and makes a single pass. It reads an uncompressed batch in place without
-//! allocating, and a compressed batch in chunks, so that the decompressed records are never all in memory.
+//! The parser runs after the CRC check and makes a single pass. It reads records that are in memory in place, without
+//! allocating. It can also read a compressed batch in chunks, so that the decompressed records are never all in memory.
 
 use super::compression::{DecompressError, Decompressor};
 use super::cursor::{read_varint, read_varlong};
@@ -30,6 +30,8 @@ pub(super) enum RecordParseError {
     /// A record is malformed for the given reason.
     Record(&'static str),
 }
+
+const RECORD_TOO_LARGE: &str = "size exceeds max.decompressed.message.bytes";
 
 /// A source of encoded records that enforces record boundaries.
 pub(super) trait RecordSource {
@@ -119,11 +121,17 @@ pub(super) struct SliceSource<'a> {
     position: usize,
     /// The end of the current record, or the end of the input between records.
     end: usize,
+    record_bytes_max: usize,
 }
 
 impl<'a> SliceSource<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, position: 0, end: bytes.len() }
+        Self { bytes, position: 0, end: bytes.len(), record_bytes_max: usize::MAX }
+    }
+
+    /// Rejects a record that declares more than `record_bytes_max`.
+    pub(super) fn with_record_limit(self, record_bytes_max: usize) -> Self {
+        Self { record_bytes_max, ..self }
     }
 
     #[cold]
@@ -139,6 +147,9 @@ impl<'a> SliceSource<'a> {
 impl RecordSource for SliceSource<'_> {
     #[inline]
     fn begin_record(&mut self, len: usize) -> Result<(), RecordParseError> {
+        if len > self.record_bytes_max {
+            return Err(RecordParseError::Record(RECORD_TOO_LARGE));
+        }
         if len > self.bytes.len() - self.position {
             return Err(RecordParseError::EndOfBatch);
         }
@@ -206,6 +217,7 @@ impl<'a> DecompressingSource<'a> {
         Self { record_bytes_max, ..self }
     }
 
+    #[inline]
     fn fill(&mut self) -> Result<&[u8], RecordParseError> {
         self.stream.fill().map_err(RecordParseError::Stream)
     }
@@ -214,7 +226,7 @@ impl<'a> DecompressingSource<'a> {
 impl RecordSource for DecompressingSource<'_> {
     fn begin_record(&mut self, len: usize) -> Result<(), RecordParseError> {
         if len > self.record_bytes_max {
-            return Err(RecordParseError::Record("size exceeds max.decompressed.message.bytes"));
+            return Err(RecordParseError::Record(RECORD_TOO_LARGE));
         }
         self.remaining = Some(len);
         Ok(())
@@ -231,6 +243,7 @@ impl RecordSource for DecompressingSource<'_> {
         self.remaining.unwrap_or(0)
     }
 
+    #[inline]
     fn byte(&mut self) -> Result<u8, RecordParseError> {
         match &mut self.remaining {
             Some(0) => return Err(RecordParseError::Record("field extends past the end of the record")),

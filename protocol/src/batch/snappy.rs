@@ -10,7 +10,7 @@
 
 use std::io::{self, BufWriter, Write};
 
-use super::compression::DecompressError;
+use super::compression::{Compression, DecompressError, OutputSpace};
 
 const MAGIC: [u8; 8] = *b"\x82SNAPPY\0";
 const HEADER_LEN: usize = 16;
@@ -46,27 +46,25 @@ impl<'a> SnappyBlocks<'a> {
         Self { rest }
     }
 
-    /// Decompresses the next block into `output`, growing it as needed, and returns the length, or 0 at the end of the
-    /// stream. The declared length of the block is checked against `len_max` before any memory is allocated.
-    pub(super) fn next_block(&mut self, output: &mut Vec<u8>, len_max: usize) -> Result<usize, DecompressError> {
-        loop {
-            let Some(block) = self.next_compressed_block()? else { return Ok(0) };
-            let len = snap::raw::decompress_len(block).map_err(|error| corrupt(&error.to_string()))?;
+    /// Decompresses the next block and returns its length, or 0 at the end of the stream. The declared length of the
+    /// block is checked against `len_max` before any memory is allocated.
+    pub(super) fn next_block(&mut self, output: OutputSpace<'_>, len_max: usize) -> Result<usize, DecompressError> {
+        let mut decoder = snap::raw::Decoder::new();
+        while let Some(block) = self.next_compressed_block()? {
+            let len = snap::raw::decompress_len(block).map_err(corrupt)?;
             if len > len_max {
                 return Err(DecompressError::TooLarge { output_len_max: len_max });
             }
             if len / RATIO_MAX > block.len() {
                 return Err(corrupt("block is too short for its declared length"));
             }
-            output.resize(len.max(output.len()), 0);
-            let len = snap::raw::Decoder::new()
-                .decompress(block, &mut output[..len])
-                .map_err(|error| corrupt(&error.to_string()))?;
-            // An empty block is not the end of the stream.
             if len > 0 {
-                return Ok(len);
+                return decoder.decompress(block, output.take(len)).map_err(corrupt);
             }
+            // An empty block must be valid too, but it is not the end of the stream.
+            decoder.decompress(block, &mut []).map_err(corrupt)?;
         }
+        Ok(0)
     }
 
     fn next_compressed_block(&mut self) -> Result<Option<&'a [u8]>, DecompressError> {
@@ -88,8 +86,8 @@ impl<'a> SnappyBlocks<'a> {
     }
 }
 
-fn corrupt(reason: &str) -> DecompressError {
-    DecompressError::Corrupt { codec: "snappy", reason: reason.to_owned() }
+fn corrupt(reason: impl ToString) -> DecompressError {
+    DecompressError::corrupt(Compression::Snappy, reason)
 }
 
 /// Writes the bytes that `write_input` produces in xerial framing.
@@ -128,7 +126,7 @@ impl Write for BlockWriter<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::compression::{Compression, DecompressError, compress, decompress};
+    use super::super::compression::{compress, decompress};
     use super::*;
 
     #[test]
@@ -143,9 +141,9 @@ mod tests {
         // A raw block starts with its uncompressed length as a varint, here 2^32 - 1.
         let raw = [0xff, 0xff, 0xff, 0xff, 0x0f, 0x00, 0x41];
         let mut output = Vec::new();
-        let result = SnappyBlocks::new(&raw).next_block(&mut output, 1 << 20);
+        let result = SnappyBlocks::new(&raw).next_block(OutputSpace { buffer: &mut output, start: 0 }, 1 << 20);
         assert!(matches!(result, Err(DecompressError::TooLarge { .. })));
-        let result = SnappyBlocks::new(&raw).next_block(&mut output, usize::MAX);
+        let result = SnappyBlocks::new(&raw).next_block(OutputSpace { buffer: &mut output, start: 0 }, usize::MAX);
         assert!(matches!(result, Err(DecompressError::Corrupt { .. })));
         assert_eq!(output.capacity(), 0);
 

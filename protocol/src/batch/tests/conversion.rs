@@ -69,3 +69,22 @@ fn offset_deltas_are_renumbered() {
         }
     }
 }
+
+#[test]
+fn records_that_change_after_their_validation_are_rejected() {
+    // Both records have the offset delta 0.
+    let body = [0x0c, 0, 0, 0, 0x01, 0x01, 0].repeat(2);
+    let sent = batch_with_body(Compression::Zstd, 2, &body);
+    let changed = [
+        sent.slice(..sent.len() - 1),
+        batch_with_body(Compression::Zstd, 2, &body[..10]),
+        batch_with_body(Compression::Zstd, 2, &[0; 14]),
+        batch_with_body(Compression::Zstd, 2, &[0xff; 14]),
+    ];
+    for bytes in changed {
+        let validated = RawBatch::new(&sent).framed(9).unwrap().validate(&LIMITS, None).unwrap();
+        let ValidatedBatch::Convert(conversion) = validated else { panic!("the offsets must be renumbered") };
+        let error = Conversion { bytes, ..conversion }.run().unwrap_err();
+        assert_eq!(error.code, crate::api::error::ErrorCode::InvalidRecord);
+    }
+}

@@ -27,9 +27,19 @@ const LIMITS: CheckLimits = CheckLimits {
     null_keys: NullKeys::Allowed,
 };
 
-/// Validates a `records` field using a Produce version that allows every codec.
+/// Validates a `records` field using a Produce version that allows every codec. It asserts that the streaming and the
+/// buffered validation agree.
 fn check(field: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
-    RawBatch::new(field).framed(9).and_then(|batch| batch.check(limits))
+    let batch = RawBatch::new(field).framed(9)?;
+    let buffered = batch.clone().validate_buffered(limits, None, &mut DecompressionBuffer::default());
+    let streamed = batch.clone().validate(limits, None);
+    match (buffered, streamed) {
+        (Err(buffered), Err(streamed)) => {
+            assert_eq!((buffered.code, buffered.records), (streamed.code, streamed.records))
+        }
+        (buffered, streamed) => assert_eq!(format!("{buffered:?}"), format!("{streamed:?}")),
+    }
+    batch.check(limits)
 }
 
 const PRODUCER: BatchProducer =
