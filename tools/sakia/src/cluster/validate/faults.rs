@@ -1,4 +1,5 @@
 //! The faults of the fault test. Each one returns when the cluster has recovered from it, so they never overlap.
+//! Each also verifies that it has happened, because a test without faults would prove nothing.
 //!
 //! Only the user's command affects anything but the test's own topic. It runs only while the whole cluster is healthy.
 
@@ -10,7 +11,7 @@ use std::{io, thread};
 
 use sakia_admin::format;
 use sakia_admin::health::Severity;
-use sakia_client::{Bootstrap, Client, ClientError, ElectionType, NewReassignment};
+use sakia_client::{Bootstrap, Client, ClientError, ElectionType, NewReassignment, metrics};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::metadata::MetadataResponsePartition as Partition;
 
@@ -21,6 +22,9 @@ use crate::error::CliError;
 
 /// The time limit of the user's command, and of each wait for the cluster.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long a broker may go on serving after the user's command has ended. The command may only request the crash.
+const CRASH_TIMEOUT: Duration = Duration::from_secs(30);
+const START_TIME: &str = "process_start_time_seconds";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy)]
@@ -68,9 +72,11 @@ impl Injector<'_> {
                 let mut brokers = self.wait_until_healthy()?.brokers;
                 brokers.retain(|broker| partitions.iter().any(|partition| partition.leader_id == broker.broker_id));
                 let broker = brokers.iter().cycle().nth(round).ok_or_else(|| CliError::failed("no leader is known"))?;
+                let start_time = self.wait_for("the broker's metrics", || self.start_time(broker.broker_id))?;
                 run_command(command, broker.broker_id, &broker.host)?;
+                self.wait_for_restart(broker.broker_id, start_time)?;
                 self.wait_until_healthy()?;
-                Ok(format!("ran the fault command against broker {}", broker.broker_id))
+                Ok(format!("ran the fault command, after which broker {} restarted", broker.broker_id))
             }
         }
     }
@@ -102,6 +108,28 @@ impl Injector<'_> {
             let partitions = topic.map(|topic| topic.partitions).filter(|partitions| !partitions.is_empty());
             Ok(partitions.filter(|partitions| partitions.iter().all(|it| is_ready(it) && condition(it))))
         })
+    }
+
+    /// Waits until a broker runs in another process than the one that started at `start_time`.
+    fn wait_for_restart(&self, broker_id: i32, start_time: f64) -> Result<(), CliError> {
+        let deadline = Instant::now() + CRASH_TIMEOUT;
+        let is_decided = |current: &f64| *current != start_time || Instant::now() >= deadline;
+        let goal = format!("broker {broker_id} to restart");
+        if self.wait_for(&goal, || Ok(self.start_time(broker_id)?.filter(is_decided)))? == start_time {
+            return Err(CliError::failed(format!(
+                "the fault command did not crash broker {broker_id}: the same process was still running {} later; \
+                 the command must end the broker in $BROKER_ID on $BROKER_HOST",
+                format::duration(CRASH_TIMEOUT)
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns when a broker's process started, in seconds since the Unix epoch, or `None` if it does not respond.
+    fn start_time(&self, broker_id: i32) -> Result<Option<f64>, ClientError> {
+        let brokers = metrics::collect(&mut self.connect()?, Some(&[START_TIME]))?.brokers;
+        let broker = brokers.iter().find(|broker| broker.id == broker_id);
+        Ok(broker.and_then(|broker| metrics::samples(&broker.page).next()).map(|sample| sample.value))
     }
 
     fn wait_until_healthy(&self) -> Result<Survey, CliError> {
