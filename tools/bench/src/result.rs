@@ -87,7 +87,8 @@ pub struct StreamSummary {
     pub latency: Option<Latency>,
 }
 
-/// A latency distribution, with one sample per record.
+/// A latency distribution, with one sample per record. It includes the records that were due during the measurement
+/// but not complete at its end.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Latency {
     pub mean_us: f64,

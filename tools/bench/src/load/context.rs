@@ -22,6 +22,9 @@ use crate::workload::Workload;
 /// How long new topics may take to get leaders, and a new cluster to hand out producer ids.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The subject of the warning that a broker has throttled a client.
+const QUOTA_WARNING: &str = "quota";
+
 pub(super) struct LoadContext {
     pub workload: Workload,
     pub clock: Clock,
@@ -73,7 +76,7 @@ impl LoadContext {
         Ok(Self {
             workload: workload.clone(),
             clock: Clock::new(),
-            control: Control { rate: Mutex::new(rate), ..Control::default() },
+            control: Control { pace: Mutex::new(Pace::Sending(rate)), ..Control::default() },
             cluster: Cluster::new(&bootstrap.addresses, &metadata, &partitions),
             connector,
             pauses: Mutex::default(),
@@ -90,6 +93,11 @@ impl LoadContext {
         self.workload.producer.as_ref().map_or(0, |spec| spec.connections)
     }
 
+    /// Returns whether the consumers read the producers' records while they are written.
+    pub(super) fn measures_end_to_end(&self) -> bool {
+        self.producers.is_some() && self.workload.consumer.as_ref().is_some_and(|spec| !spec.is_deferred)
+    }
+
     pub(super) fn client_count(&self) -> usize {
         self.producer_count() + self.workload.consumer.as_ref().map_or(0, |spec| spec.consumers)
     }
@@ -100,21 +108,32 @@ impl LoadContext {
 pub(super) enum Phase {
     Connecting,
     Running,
-    /// Producers finish the batches that they have sent, and consumers continue.
-    Draining,
+    /// The producers have been drained for the last time, and the consumers continue.
+    Finishing,
     Stopping,
 }
 
 impl Phase {
-    const ALL: [Self; 4] = [Self::Connecting, Self::Running, Self::Draining, Self::Stopping];
+    const ALL: [Self; 4] = [Self::Connecting, Self::Running, Self::Finishing, Self::Stopping];
+}
+
+/// What the producers of a running load are to do.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Pace {
+    /// Send at this total rate in bytes per second, or as fast as the cluster accepts.
+    Sending(Option<u64>),
+    /// Finish the batches that have been sent, and then call [`Control::report_drained`].
+    #[default]
+    Draining,
 }
 
 /// The state that controls the clients, and their status. Tasks poll it, so that no thread wakes another's executor.
 #[derive(Default)]
 pub(super) struct Control {
     phase: AtomicU8,
-    rate: Mutex<Option<u64>>,
-    rate_version: AtomicU64,
+    pace: Mutex<Pace>,
+    /// It changes only while `pace` is locked.
+    pace_version: AtomicU64,
     ready: AtomicUsize,
     drained: AtomicUsize,
     failure: OnceLock<String>,
@@ -137,18 +156,25 @@ impl Control {
         Duration::from_millis(if self.phase() == Phase::Connecting { 2 } else { 20 })
     }
 
-    pub(super) fn rate(&self) -> Option<u64> {
-        *lock(&self.rate)
+    /// Returns the pace if it has been set since `seen_version`, which is updated.
+    pub(super) fn new_pace(&self, seen_version: &mut Option<u64>) -> Option<Pace> {
+        if *seen_version == Some(self.pace_version.load(Ordering::Acquire)) {
+            return None;
+        }
+        let pace = lock(&self.pace);
+        *seen_version = Some(self.pace_version.load(Ordering::Acquire));
+        Some(*pace)
     }
 
-    /// Returns a number that changes with every call of [`Self::set_rate`].
-    pub(super) fn rate_version(&self) -> u64 {
-        self.rate_version.load(Ordering::Acquire)
+    pub(super) fn set_pace(&self, pace: Pace) {
+        let mut current = lock(&self.pace);
+        *current = pace;
+        self.drained.store(0, Ordering::Release);
+        self.pace_version.fetch_add(1, Ordering::AcqRel);
     }
 
-    pub(super) fn set_rate(&self, rate: Option<u64>) {
-        *lock(&self.rate) = rate;
-        self.rate_version.fetch_add(1, Ordering::AcqRel);
+    pub(super) fn is_draining(&self) -> bool {
+        matches!(*lock(&self.pace), Pace::Draining)
     }
 
     /// Returns the number of clients that have connected.
@@ -160,7 +186,7 @@ impl Control {
         self.ready.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Returns the number of producers that have finished.
+    /// Returns the number of producers that have drained since the pace was set.
     pub(super) fn drained(&self) -> usize {
         self.drained.load(Ordering::Acquire)
     }
@@ -188,8 +214,12 @@ impl Control {
     pub(super) fn throttle_time(&self, millis: i32) -> Option<Duration> {
         let millis = u64::try_from(millis).ok().filter(|millis| *millis > 0)?;
         let warning = "a broker throttled the clients, so the result shows a quota; see `sakia quota list`";
-        self.warn("quota", warning.to_owned());
+        self.warn(QUOTA_WARNING, warning.to_owned());
         Some(Duration::from_millis(millis))
+    }
+
+    pub(super) fn was_throttled(&self) -> bool {
+        lock(&self.warnings).contains_key(QUOTA_WARNING)
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {

@@ -30,8 +30,9 @@ use std::time::{Duration, Instant};
 
 use sakia_client::Bootstrap;
 
-use self::context::{LoadContext, Phase};
+use self::context::{LoadContext, Pace, Phase};
 pub use self::produce::mean_record_bytes;
+use self::stats::BatchLatency;
 pub use self::stats::StreamStats;
 use self::verify::Verifier;
 use self::watchdog::Watchdog;
@@ -44,14 +45,14 @@ use crate::workload::{StartOffset, Workload};
 
 /// How long the clients may take to connect. A consumer group first has to rebalance.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long [`Load::stop`] waits for the acknowledgements of batches in flight.
+/// How long [`Load::drain`] waits for records to be acknowledged and consumed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long [`Load::stop`] waits for consumers that are still reading the records to verify.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long consumers must receive nothing before the outstanding records count as lost.
 const VERIFY_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the threads may take to exit.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the threads may take to exit, or to report a drain that has timed out.
+const THREAD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What happened between two calls of [`Load::sample`].
@@ -70,12 +71,14 @@ pub struct Interval {
     pub cpu_wait: Duration,
     /// The number of errors by Kafka's name for them. A failed connection counts as `NETWORK_EXCEPTION`.
     pub errors: BTreeMap<String, u64>,
+    /// Whether [`Load::drain`] has given up on records that had been sent.
+    pub has_timed_out: bool,
 }
 
 /// What is known only when a load has ended.
 #[derive(Clone, Debug, Default)]
 pub struct LoadOutcome {
-    /// The bytes that were acknowledged after the last call of [`Load::sample`].
+    /// The bytes that were acknowledged after the last call of [`Load::sample`] or [`Load::drain`].
     pub drained_bytes: u64,
     pub pauses: Vec<Pause>,
     pub verification: Option<Verification>,
@@ -147,7 +150,33 @@ impl Load {
     /// Sets the total rate in bytes per second, and discards the backlog of the previous rate. `None` sends as fast as
     /// the cluster accepts.
     pub fn set_rate(&mut self, rate: Option<u64>) {
-        self.context.control.set_rate(rate);
+        self.context.control.set_pace(Pace::Sending(rate));
+    }
+
+    /// Stops producing until the next call of [`Self::set_rate`], and waits until the batches in flight have been
+    /// acknowledged and consumed. Returns what happened since the last sample.
+    ///
+    /// The latencies include every record that was due. For one that was not sent, or did not arrive in time, they have
+    /// the time for which it has waited so far.
+    ///
+    /// # Errors
+    /// The error that has ended the load.
+    pub fn drain(&mut self) -> Result<Interval, BenchError> {
+        let context = Arc::clone(&self.context);
+        let started = Instant::now();
+        context.control.set_pace(Pace::Draining);
+        self.wait_until(DRAIN_TIMEOUT + THREAD_TIMEOUT, || context.control.drained() >= context.producer_count())?;
+        let unread = || if context.measures_end_to_end() { context.progress.unread_records() } else { 0 };
+        self.wait_until(DRAIN_TIMEOUT.saturating_sub(started.elapsed()), || unread() == 0)?;
+
+        let unread = unread();
+        let mut interval = self.sample()?;
+        if unread > 0 {
+            interval.has_timed_out = true;
+            let waited = started.elapsed();
+            interval.consumed.record_latency(unread, BatchLatency { first: waited, last: waited });
+        }
+        Ok(interval)
     }
 
     /// Returns what happened since the previous call or the start, or the error that has ended the load.
@@ -161,6 +190,7 @@ impl Load {
             let stats = std::mem::take(&mut *thread.state.stats());
             interval.produced.add(&stats.produced);
             interval.consumed.add(&stats.consumed);
+            interval.has_timed_out |= stats.has_timed_out;
             for (code, count) in stats.errors {
                 *interval.errors.entry(code.name().to_owned()).or_default() += count;
             }
@@ -179,6 +209,11 @@ impl Load {
         Ok(interval)
     }
 
+    /// Returns whether a client has exceeded a quota since the load started.
+    pub(crate) fn was_throttled(&self) -> bool {
+        self.context.control.was_throttled()
+    }
+
     /// Returns `true` if the load only consumes from the earliest offsets, and has read everything that the topics
     /// contained when it started.
     pub fn is_finished(&self) -> bool {
@@ -192,16 +227,12 @@ impl Load {
     pub fn stop(mut self) -> Result<LoadOutcome, BenchError> {
         let context = Arc::clone(&self.context);
         let control = &context.control;
-        control.enter(Phase::Draining);
-        if !self.wait_until(DRAIN_TIMEOUT, || control.drained() == context.producer_count())? {
-            let seconds = DRAIN_TIMEOUT.as_secs();
-            control.warn("drain", format!("some batches were still unacknowledged {seconds} s after the load ended"));
-        }
+        let drained_bytes = if control.is_draining() { 0 } else { self.drain()?.produced.bytes };
+        control.enter(Phase::Finishing);
         let is_complete = match &context.verifier {
             Some(verifier) if context.producers.is_some() => self.wait_for_consumers(verifier)?,
             _ => true,
         };
-        let drained_bytes = self.sample()?.produced.bytes;
         self.stop_threads();
         control.check()?;
         Ok(LoadOutcome {
@@ -259,7 +290,7 @@ impl Load {
         self.context.control.enter(Phase::Stopping);
         let started = Instant::now();
         for thread in self.threads.drain(..) {
-            while !thread.handle.is_finished() && started.elapsed() < EXIT_TIMEOUT {
+            while !thread.handle.is_finished() && started.elapsed() < THREAD_TIMEOUT {
                 thread::sleep(POLL_INTERVAL);
             }
             if !thread.handle.is_finished() {

@@ -9,7 +9,7 @@ use sakia_protocol::api::error::ErrorCode;
 /// The number of significant decimal digits of a latency.
 const LATENCY_DIGITS: u8 = 3;
 /// The maximum number of distinct latencies that the records of one batch get.
-const LATENCIES_PER_BATCH: u32 = 16;
+const LATENCIES_PER_BATCH: u64 = 16;
 
 /// The records that were produced or consumed in some period.
 #[derive(Clone, Debug)]
@@ -32,6 +32,11 @@ impl StreamStats {
     pub fn add(&mut self, other: &Self) {
         self.records += other.records;
         self.bytes += other.bytes;
+        self.add_latencies(other);
+    }
+
+    /// Adds only the latencies of other records, which leaves the throughput as it is.
+    pub(crate) fn add_latencies(&mut self, other: &Self) {
         self.latency_us.add(&other.latency_us).expect("the histogram grows as needed");
     }
 
@@ -39,7 +44,13 @@ impl StreamStats {
     pub(super) fn record(&mut self, records: u32, bytes: u64, latency: Option<BatchLatency>) {
         self.records += u64::from(records);
         self.bytes += bytes;
-        let Some(latency) = latency else { return };
+        if let Some(latency) = latency {
+            self.record_latency(records.into(), latency);
+        }
+    }
+
+    /// Adds the latencies of `records` records, without counting them as completed.
+    pub(super) fn record_latency(&mut self, records: u64, latency: BatchLatency) {
         if records == 0 {
             return;
         }
@@ -48,12 +59,12 @@ impl StreamStats {
         let last = micros(latency.last);
         let spread = first.saturating_sub(last);
         // The records were due at even intervals. Each group of neighbors gets the latency of its middle.
-        let groups = u64::from(if spread == 0 { 1 } else { records.min(LATENCIES_PER_BATCH) });
-        let records = u64::from(records);
+        let groups = if spread == 0 { 1 } else { records.min(LATENCIES_PER_BATCH) };
         for group in 0..groups {
             let start = records * group / groups;
             let end = records * (group + 1) / groups;
-            let value = first - spread * (start + end - 1) / (2 * (records - 1)).max(1);
+            let earlier = u128::from(spread) * u128::from(start + end - 1) / u128::from((2 * (records - 1)).max(1));
+            let value = first - u64::try_from(earlier).expect("it is at most the spread");
             self.latency_us.record_n(value, end - start).expect("the histogram grows as needed");
         }
     }
@@ -79,6 +90,8 @@ pub(super) struct ThreadStats {
     pub produced: StreamStats,
     pub consumed: StreamStats,
     pub errors: BTreeMap<ErrorCode, u64>,
+    /// Whether a producer's drain has ended with unacknowledged batches.
+    pub has_timed_out: bool,
 }
 
 impl ThreadStats {

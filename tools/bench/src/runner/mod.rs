@@ -33,7 +33,7 @@ use crate::error::BenchError;
 use crate::load::{Load, check_io_uring};
 use crate::result::{ClusterInfo, EarlyEnd, FORMAT_VERSION, RateStep, RunResult, SeriesPoint};
 use crate::settings::{self, Mode};
-use crate::units::{exact_duration, to_f64, to_u64};
+use crate::units::{exact_duration, per_second, to_f64, to_u64};
 use crate::workload::{Backlog, ByteLimit, Workload};
 
 /// How often the size of a backlog is checked while it is being written.
@@ -128,7 +128,9 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
         None => sampler.measure()?,
     };
     let Sampler { load, timeline, .. } = sampler;
-    observer(Event::Stopping);
+    if timeline.early_end.is_none() {
+        observer(Event::Stopping);
+    }
     let outcome = load.stop()?;
     result.pauses = outcome.pauses;
     result.verification = outcome.verification;
@@ -280,44 +282,56 @@ fn start_monitor(options: &RunOptions, cluster: &Cluster) -> Result<Option<Usage
 }
 
 /// Searches for the highest steady rate and returns its measurement. If no rate is steady, it returns the lowest one.
+///
+/// A quota allows a burst, which the measurements until the first throttling have used up. The search then starts
+/// again, and its unthrottled run measures the quota itself.
 fn find_max(
     sampler: &mut Sampler<'_>,
     mode: Mode,
     p99_limit: Duration,
     result: &mut RunResult,
 ) -> Result<Measured, BenchError> {
+    let has_quota = sampler.load.was_throttled();
     let unthrottled = sampler.measure()?;
     if sampler.timeline.early_end.is_none() {
         (sampler.observer)(Event::UnthrottledMeasured);
     }
-    let mut search = RateSearch::new(to_u64(unthrottled.phase.produced_per_second()), p99_limit);
-    // The limits of the generator at the upper bound of the search, which is the unthrottled rate at first.
+    let unthrottled_rate = to_u64(unthrottled.phase.median_produced_per_second());
+    let mut search = if has_quota {
+        RateSearch::below_quota(unthrottled_rate, p99_limit)
+    } else {
+        RateSearch::new(unthrottled_rate, p99_limit)
+    };
+    // The limits of the generator at the unthrottled rate, or at the last rate if that is lower and not steady.
     let mut limits = bottleneck::warnings(sampler.workload, &unthrottled.phase, sampler.timeline.lowest_latency_us);
+    let mut saturation = None;
     let mut best = unthrottled;
     let mut has_steady_rate = false;
     while let Some(target) = search.next_rate()
         && sampler.timeline.early_end.is_none()
     {
+        if !has_quota && sampler.load.was_throttled() {
+            result.rate_steps.clear();
+            sampler.load.set_rate(None);
+            return find_max(sampler, mode, p99_limit, result);
+        }
         sampler.load.set_rate(Some(target));
         let measured = sampler.measure()?;
         if sampler.timeline.early_end.is_some() {
             break;
         }
         let phase = &measured.phase;
-        let (achieved, latency) = match mode {
-            Mode::EndToEnd => {
-                (phase.produced_per_second().min(phase.consumed_per_second()), &phase.consumed.latency_us)
-            }
-            _ => (phase.produced_per_second(), &phase.produced.latency_us),
+        let (bytes, latency) = match mode {
+            Mode::EndToEnd => (phase.produced.bytes.min(phase.consumed.bytes), &phase.consumed.latency_us),
+            _ => (phase.produced.bytes, &phase.produced.latency_us),
         };
+        // Each rate starts with nothing in flight, so no record completes until the lowest latency has passed.
+        let startup = Duration::from_micros(latency.min()).saturating_sub(sampler.workload.warmup);
+        let achieved = per_second(bytes, phase.elapsed.saturating_sub(startup));
         let step = search.record(target, achieved, latency.value_at_quantile(0.99));
         (sampler.observer)(Event::RateTried(&step));
-        if !step.is_steady {
-            let rate = format::byte_rate(to_f64(target));
-            let saturation = bottleneck::saturation(sampler.workload, phase);
-            limits = Vec::from_iter(saturation.map(|warning| format!("At {rate}, which was not steady: {warning}")));
-        }
-        // Each steady rate is higher than the previous one, and until there is one, each rate is lower.
+        saturation = bottleneck::saturation(sampler.workload, phase);
+        // Each steady rate is higher than the previous one, and until there is one, none is higher.
         if step.is_steady || !has_steady_rate {
             result.settings.insert("rate".to_owned(), format!("{target}B/s"));
             best = measured;
@@ -332,6 +346,12 @@ fn find_max(
     } else if !has_steady_rate {
         result.warnings.push(format!("No rate met the p99 limit of {limit}. The summary shows the lowest rate tried."));
     } else {
+        let last_step = result.rate_steps.last();
+        if let Some(step) = last_step.filter(|step| !step.is_steady && step.target_bytes_per_second < unthrottled_rate)
+        {
+            let rate = format::byte_rate(to_f64(step.target_bytes_per_second));
+            limits = Vec::from_iter(saturation.map(|warning| format!("At {rate}, which was not steady: {warning}")));
+        }
         result.warnings.extend(limits);
     }
     Ok(best)
@@ -343,10 +363,17 @@ fn early_end_warnings(workload: &Workload, measured: &Measured, timeline: &Timel
     const SHORT: &str = "The consumers caught up too quickly for a precise measurement. Give them a larger backlog.";
     const EMPTY: &str = "The consumers read no records. Check that the topics have records, and that others write to \
                          them if you use --from latest.";
+    const TIMED_OUT: &str = "Some records were still unacknowledged or unread when the wait for them ended, so their \
+                             real latency is higher.";
     let is_empty = workload.producer.is_none() && measured.phase.consumed.records == 0;
     let is_short = timeline.early_end == Some(EarlyEnd::CaughtUp) && measured.phase.elapsed < CATCH_UP_TIME_MIN;
     let is_disk_limit = timeline.early_end == Some(EarlyEnd::ByteLimit) && workload.max_bytes == ByteLimit::Auto;
-    let warnings =
-        [(is_disk_limit, DISK), (measured.is_warmup, WARMUP), (is_empty, EMPTY), (is_short && !is_empty, SHORT)];
+    let warnings = [
+        (is_disk_limit, DISK),
+        (measured.is_warmup, WARMUP),
+        (is_empty, EMPTY),
+        (is_short && !is_empty, SHORT),
+        (measured.has_timed_out, TIMED_OUT),
+    ];
     warnings.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning.to_owned())
 }

@@ -15,6 +15,8 @@ pub(super) struct Phase {
     pub(super) elapsed: Duration,
     pub(super) produced: StreamStats,
     pub(super) consumed: StreamStats,
+    /// The produced bytes per second of each interval.
+    pub(super) produce_rates: Vec<f64>,
     pub(super) cpu: Duration,
     /// The time for which the busiest generator thread of each interval was busy.
     pub(super) busy_seconds: f64,
@@ -31,6 +33,7 @@ impl Phase {
             elapsed: Duration::ZERO,
             produced: StreamStats::default(),
             consumed: StreamStats::default(),
+            produce_rates: Vec::new(),
             cpu: Duration::ZERO,
             busy_seconds: 0.0,
             cpu_wait: Duration::ZERO,
@@ -42,13 +45,27 @@ impl Phase {
         self.elapsed += interval.elapsed;
         self.produced.add(&interval.produced);
         self.consumed.add(&interval.consumed);
+        self.produce_rates.push(per_second(interval.produced.bytes, interval.elapsed));
         self.cpu += interval.cpu;
         self.cpu_wait += interval.cpu_wait;
         self.busy_seconds += interval.busiest_thread_utilization * interval.elapsed.as_secs_f64();
     }
 
+    /// Adds the latencies of the records that were due in this phase, but were not complete at its end.
+    pub(super) fn add_late_records(&mut self, drained: &Interval) {
+        self.produced.add_latencies(&drained.produced);
+        self.consumed.add_latencies(&drained.consumed);
+    }
+
     pub(super) fn produced_per_second(&self) -> f64 {
         per_second(self.produced.bytes, self.elapsed)
+    }
+
+    /// Returns the produced bytes per second of the median interval, which a pause hardly changes.
+    pub(super) fn median_produced_per_second(&self) -> f64 {
+        let mut rates = self.produce_rates.clone();
+        rates.sort_by(f64::total_cmp);
+        rates.get(rates.len() / 2).copied().unwrap_or_default()
     }
 
     pub(super) fn consumed_per_second(&self) -> f64 {

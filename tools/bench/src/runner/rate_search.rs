@@ -1,7 +1,12 @@
 //! The search of `--find-max` for the highest rate that the cluster sustains within a latency limit.
 //!
-//! The rate of an unthrottled run is the upper bound, and the search bisects the range below it. It performs no I/O.
+//! The search bisects the range up to a little above the rate of an unthrottled run. If no rate in that range fails,
+//! a pause has slowed that run down, and the range doubles. The search performs no I/O.
+//!
+//! Noise can make a rate fail, and a bisection never recovers from a wrong step. A failed rate is therefore repeated at
+//! once. The one that bounds the result is tried a third time at the end, when a longer disturbance may be over.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::result::RateStep;
@@ -17,25 +22,50 @@ const PRECISION_DIVISOR: u64 = 20;
 /// The search gives up below the unthrottled rate divided by this.
 const FLOOR_DIVISOR: u64 = 128;
 
+/// How often a rate must fail before the search continues below it, and before the search ends below it.
+const FAILURES_TO_CONTINUE: u8 = 2;
+const FAILURES_TO_END: u8 = 3;
+
 /// The state of a search. Rates are in bytes per second.
 pub(super) struct RateSearch {
     p99_limit: Duration,
     /// The highest steady rate so far, or 0.
     lower: u64,
-    /// The lowest rate that was not steady, or the unthrottled rate.
-    upper: u64,
+    /// How often each rate above `lower` has failed.
+    failures: BTreeMap<u64, u8>,
+    /// The upper bound while no rate has failed.
+    ceiling: u64,
+    is_ceiling_fixed: bool,
     floor: u64,
 }
 
 impl RateSearch {
     pub(super) fn new(unthrottled_rate: u64, p99_limit: Duration) -> Self {
-        Self { p99_limit, lower: 0, upper: unthrottled_rate, floor: (unthrottled_rate / FLOOR_DIVISOR).max(1) }
+        let ceiling = unthrottled_rate + unthrottled_rate / 4;
+        let floor = (unthrottled_rate / FLOOR_DIVISOR).max(1);
+        Self { p99_limit, lower: 0, failures: BTreeMap::new(), ceiling, is_ceiling_fixed: false, floor }
+    }
+
+    /// Creates a search that stays below the rate of a quota. A higher rate could pass on the quota's burst.
+    pub(super) fn below_quota(quota_rate: u64, p99_limit: Duration) -> Self {
+        Self { ceiling: quota_rate, is_ceiling_fixed: true, ..Self::new(quota_rate, p99_limit) }
     }
 
     /// Returns the next rate to try, or `None` if the search is complete.
     pub(super) fn next_rate(&self) -> Option<u64> {
-        let is_precise = self.upper - self.lower <= (self.upper / PRECISION_DIVISOR).max(1);
-        Some(self.lower.midpoint(self.upper)).filter(|rate| !is_precise && *rate >= self.floor)
+        let lowest_failed = self.failures.first_key_value();
+        let upper = lowest_failed.map_or(self.ceiling, |(rate, _)| *rate);
+        let middle = self.lower.midpoint(upper);
+        let is_bisected = self.is_close_to(upper) || middle < self.floor;
+        let failures_needed = if is_bisected { FAILURES_TO_END } else { FAILURES_TO_CONTINUE };
+        if lowest_failed.is_some_and(|(_, failures)| *failures < failures_needed) {
+            return Some(upper);
+        }
+        (!is_bisected).then_some(middle)
+    }
+
+    fn is_close_to(&self, upper: u64) -> bool {
+        upper - self.lower <= (upper / PRECISION_DIVISOR).max(1)
     }
 
     /// Records the outcome of a rate from [`Self::next_rate`].
@@ -44,8 +74,12 @@ impl RateSearch {
             achieved >= to_f64(target) * SUSTAINED_FRACTION && Duration::from_micros(p99_us) <= self.p99_limit;
         if is_steady {
             self.lower = target;
+            self.failures.remove(&target);
+            if !self.is_ceiling_fixed && self.failures.is_empty() && self.is_close_to(self.ceiling) {
+                self.ceiling = self.ceiling.saturating_mul(2);
+            }
         } else {
-            self.upper = target;
+            *self.failures.entry(target).or_default() += 1;
         }
         RateStep { target_bytes_per_second: target, bytes_per_second: achieved, p99_us, is_steady }
     }
@@ -58,13 +92,13 @@ mod tests {
     const UNTHROTTLED: u64 = 1_000_000_000;
 
     /// Searches a cluster that maps a target rate to the achieved rate and the p99. Returns the best steady rate.
-    fn search(unthrottled: u64, cluster: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
+    fn search(unthrottled: u64, mut cluster: impl FnMut(u64) -> (u64, u64)) -> Option<u64> {
         let mut search = RateSearch::new(unthrottled, Duration::from_millis(20));
         let mut steps = Vec::new();
         while let Some(target) = search.next_rate() {
             let (achieved, p99_us) = cluster(target);
             steps.push(search.record(target, to_f64(achieved), p99_us));
-            assert!(steps.len() <= 12, "{steps:?}");
+            assert!(steps.len() <= 32, "{steps:?}");
         }
         steps.iter().filter(|step| step.is_steady).map(|step| step.target_bytes_per_second).max()
     }
@@ -75,6 +109,26 @@ mod tests {
             let best = search(UNTHROTTLED, |target| (target, if target <= knee { 20_000 } else { 20_001 })).unwrap();
             assert!((knee / 100 * 95..=knee).contains(&best), "{best} for {knee}");
         }
+    }
+
+    #[test]
+    fn disturbance_of_up_to_two_steps_does_not_lower_the_result() {
+        for knee in [UNTHROTTLED / 7, UNTHROTTLED / 10 * 6, UNTHROTTLED / 10 * 9] {
+            for disturbed in (0..16).flat_map(|start| [start..start + 1, start..start + 2]) {
+                let mut steps = 0..;
+                let best = search(UNTHROTTLED, |target| {
+                    let is_slow = disturbed.contains(&steps.next().unwrap()) || target > knee;
+                    (target, if is_slow { 700_000 } else { 1 })
+                });
+                assert!((knee / 100 * 95..=knee).contains(&best.unwrap()), "{best:?} for {knee} and {disturbed:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn unthrottled_run_that_was_disturbed_does_not_bound_the_result() {
+        let best = search(UNTHROTTLED / 3, |target| (target.min(UNTHROTTLED), 1)).unwrap();
+        assert!(best.abs_diff(UNTHROTTLED) <= UNTHROTTLED / 19, "{best}");
     }
 
     #[test]
@@ -90,6 +144,9 @@ mod tests {
 
     #[test]
     fn search_ends_for_tiny_rates() {
-        assert_eq!([0, 1, 2, 9].map(|rate| search(rate, |target| (target, 1))), [None, None, Some(1), Some(8)]);
+        assert_eq!(
+            [0, 1, 2, 9].map(|rate| search(rate, |target| (target.min(rate), 1))),
+            [None, None, Some(2), Some(9)]
+        );
     }
 }

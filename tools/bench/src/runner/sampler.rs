@@ -22,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// What is recorded over the whole run, including warm-ups.
 pub(super) struct Timeline {
     pub(super) start: Instant,
+    /// The time from the start of the load to the latest sample.
+    elapsed: Duration,
     pub(super) series: Vec<SeriesPoint>,
     pub(super) errors: BTreeMap<String, u64>,
     /// The lowest produce latency, which approximates that of a request that did not wait in the cluster.
@@ -31,12 +33,14 @@ pub(super) struct Timeline {
 
 impl Timeline {
     pub(super) fn new(start: Instant) -> Self {
-        Self { start, series: Vec::new(), errors: BTreeMap::new(), lowest_latency_us: None, early_end: None }
-    }
-
-    /// Returns the time from the start of the load to the latest sample.
-    fn elapsed(&self) -> Duration {
-        Duration::from_secs_f64(self.series.last().map_or(0.0, |point| point.seconds))
+        Self {
+            start,
+            elapsed: Duration::ZERO,
+            series: Vec::new(),
+            errors: BTreeMap::new(),
+            lowest_latency_us: None,
+            early_end: None,
+        }
     }
 }
 
@@ -53,17 +57,25 @@ pub(super) struct Sampler<'a> {
 }
 
 impl Sampler<'_> {
-    /// Runs the warm-up and returns the measurement that follows it, or the warm-up if the run ends during it.
+    /// Runs the warm-up and returns the measurement that follows it, or the warm-up if the run ends during it. The
+    /// producers are idle afterwards.
     pub(super) fn measure(&mut self) -> Result<Measured, BenchError> {
-        let warmup = self.run_phase(self.workload.warmup, true)?;
-        if self.timeline.early_end.is_some() {
-            return Ok(Measured { phase: warmup, is_warmup: true });
+        let mut phase = self.run_phase(self.workload.warmup, true)?;
+        let is_warmup = self.timeline.early_end.is_some();
+        if !is_warmup {
+            phase = self.run_phase(self.workload.duration, false)?;
         }
-        Ok(Measured { phase: self.run_phase(self.workload.duration, false)?, is_warmup: false })
+        if self.timeline.early_end.is_some() {
+            (self.observer)(Event::Stopping);
+        }
+        let drained = self.load.drain()?;
+        self.add_to_totals(&drained);
+        phase.add_late_records(&drained);
+        Ok(Measured { phase, is_warmup, has_timed_out: drained.has_timed_out })
     }
 
     fn run_phase(&mut self, length: Duration, is_warmup: bool) -> Result<Phase, BenchError> {
-        let mut phase = Phase::new(self.timeline.start + self.timeline.elapsed());
+        let mut phase = Phase::new(self.timeline.start + self.timeline.elapsed);
         let ticks = HostTicks::read();
         let mut due = Instant::now();
         let end = due + length;
@@ -93,20 +105,25 @@ impl Sampler<'_> {
         }
     }
 
+    fn add_to_totals(&mut self, interval: &Interval) {
+        self.timeline.elapsed += interval.elapsed;
+        for (name, count) in &interval.errors {
+            *self.timeline.errors.entry(name.clone()).or_default() += count;
+        }
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(interval.produced.bytes);
+    }
+
     fn record(&mut self, interval: &Interval, is_warmup: bool) {
+        self.add_to_totals(interval);
         let Interval { elapsed, produced, consumed, .. } = interval;
         let timeline = &mut self.timeline;
-        for (name, count) in &interval.errors {
-            *timeline.errors.entry(name.clone()).or_default() += count;
-        }
         let lowest = (!produced.latency_us.is_empty()).then(|| produced.latency_us.min());
         timeline.lowest_latency_us = timeline.lowest_latency_us.into_iter().chain(lowest).min();
-        self.remaining_bytes = self.remaining_bytes.saturating_sub(produced.bytes);
         if self.remaining_bytes == 0 && produced.bytes > 0 {
             timeline.early_end.get_or_insert(EarlyEnd::ByteLimit);
         }
         let point = SeriesPoint {
-            seconds: (timeline.elapsed() + *elapsed).as_secs_f64(),
+            seconds: timeline.elapsed.as_secs_f64(),
             is_warmup,
             produce: self.workload.producer.as_ref().map(|_| interval_summary(produced, *elapsed)),
             consume: self.workload.consumer.as_ref().map(|_| interval_summary(consumed, *elapsed)),
@@ -123,4 +140,6 @@ pub(super) struct Measured {
     pub(super) phase: Phase,
     /// Whether the run ended before the measurement began.
     pub(super) is_warmup: bool,
+    /// Whether records were still in flight when the wait for them ended.
+    pub(super) has_timed_out: bool,
 }

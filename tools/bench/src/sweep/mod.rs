@@ -3,11 +3,14 @@
 //! - `plan` chooses the combinations, divides the CPUs, and fits the trials into the time and the disk space.
 //! - `trial` measures one combination with the rate search of `--find-max`. `broker` runs its processes in the
 //!   directories and the bucket prefix of `scratch`, and `threads` finds the thread that saturated.
-//! - `result` chooses the best trial and formats the summary, and `report` writes the HTML page.
+//! - `advice` chooses the finalists and compares them with the defaults, unless `other_load` has found the host busy.
+//! - `result` formats the summary, and `report` writes the HTML page.
 //!
 //! A sweep writes and deletes only below names that it has created, and its brokers never join or read another cluster.
 
+mod advice;
 mod broker;
+mod other_load;
 mod plan;
 mod report;
 mod result;
@@ -30,6 +33,7 @@ use sakia_config::{CpuTopology, HostResources};
 use self::broker::Bucket;
 use self::plan::Plan;
 pub use self::result::SweepResult;
+use self::result::Trial;
 use crate::cli::progress::Progress;
 use crate::cli::{Print, check_writable, options};
 use crate::error::BenchError;
@@ -46,7 +50,7 @@ Examples:
   # Upload to a bucket, which adds the store threads to the search.
   sakia bench sweep --log-dirs /mnt/a --p99 100ms --bucket s3://my-wal/scratch --report sweep.html
   # Compare two shard counts under a bundled workload.
-  sakia bench sweep --log-dirs /mnt/a --p99 50ms --shards 4,8 --pinning on --budget 2m \\
+  sakia bench sweep --log-dirs /mnt/a --p99 50ms --shards 4,8 --pinning on --budget 3m \\
       --workload omb-100-partitions";
 
 type Properties = BTreeMap<String, String>;
@@ -76,10 +80,11 @@ pub struct SweepArgs {
     /// Existing directories on the drives to measure, one per drive
     #[arg(long, value_name = "DIR,…", value_delimiter = ',', required = true)]
     log_dirs: Vec<PathBuf>,
-    /// Limit on the p99 latency: of producing, or from end to end if the workload has consumers
+    /// Limit on the p99 latency: from end to end, or of producing if the workload has no consumers
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     p99: Duration,
-    /// Workload file in TOML, or the name of a bundled workload; options override its keys
+    /// Workload file in TOML, or the name of a bundled workload; options override its keys [default: LZ4 batches, with
+    /// consumers]
     #[arg(short, long, value_name = "FILE|NAME")]
     workload: Option<String>,
     /// Shard counts to try [default: the broker's default, and up to four smaller ones]
@@ -140,7 +145,16 @@ pub(crate) fn workload_options() -> Vec<Arg> {
         "threads" => option.help("Threads that generate load [default: one per CPU of the load generator]"),
         "partitions" => option.help("Partitions per topic [default: 4 per shard of the largest trial, at least 12]"),
         "connections" => option.help("Number of producers [default: 2 per shard of the largest trial, at least 4]"),
-        "consumers" => option.help("Number of consumers that share the partitions [default: none]"),
+        "consumers" => option.help(
+            "Number of consumers that share the partitions [default: one per CPU of the load generator, or as in \
+             --workload]",
+        ),
+        "compression" => {
+            option.help("Compression of batches: none, gzip, snappy, lz4 or zstd [default: lz4, or as in --workload]")
+        }
+        "compressibility" => {
+            option.help("Fraction of a value that compression can remove [default: 0.7, or as in --workload]")
+        }
         "max-bytes" => option.help(
             "End each trial after writing this much: a size, `unlimited`, or `auto`, which is a fifth of the free disk \
              with the bundled bucket or a topic's own retention, and otherwise unlimited [default: auto]",
@@ -188,29 +202,34 @@ pub fn measure(
     let mut result = SweepResult::new(&plan, &bucket);
 
     let mut progress = Progress::new(Some(args.budget));
-    let count = plan.combinations.len();
+    let count = plan.trials_max;
     let step = format::duration(plan.workload.warmup + plan.workload.duration);
     progress.print(&format!("{} on {}, {step} per rate\n", quantity(count, "trial"), plan.host.cpus));
     if let Bucket::External(scratch) = &bucket {
         progress.print(&format!("uploading to the temporary prefix {}\n", scratch.url));
     }
-    for (index, combination) in plan.combinations.iter().enumerate() {
-        // The time that a trial does not need goes to the later ones.
-        let remaining = args.budget.saturating_sub(started.elapsed());
-        let deadline = Instant::now() + remaining / u32::try_from(count - index).unwrap_or(u32::MAX);
-        let name = format!("trial {} of {count}", index + 1);
-        let trial = trial::run(&plan, combination, &bucket, deadline, interrupt, &mut |status| {
-            progress.set_elapsed(started.elapsed());
-            progress.update(format!("{name}: {status}"));
-        });
-        if interrupt.load(Ordering::Relaxed) {
-            result.interrupted = true;
-            break;
+    'rounds: for round in 1..=advice::ROUNDS {
+        let combinations = if round == 1 { plan.combinations.clone() } else { result.combinations_to_repeat() };
+        for combination in combinations {
+            let index = result.trials.len();
+            // The time that a trial does not need goes to the later ones.
+            let remaining = args.budget.saturating_sub(started.elapsed());
+            let deadline = Instant::now() + remaining / u32::try_from(count - index).unwrap_or(u32::MAX);
+            let name = format!("trial {} of {count}", index + 1);
+            let trial = Trial::new(combination, round);
+            let trial = trial::run(&plan, trial, &bucket, deadline, interrupt, &mut |status| {
+                progress.set_elapsed(started.elapsed());
+                progress.update(format!("{name}: {status}"));
+            });
+            if interrupt.load(Ordering::Relaxed) {
+                result.interrupted = true;
+                break 'rounds;
+            }
+            progress.print(&format!("{name} ({combination}): {}\n", trial.outcome()));
+            result.add(trial);
+            // The deletion at the end covers what this one leaves, and reports a failure.
+            let _ = bucket.empty();
         }
-        progress.print(&format!("{name} ({combination}): {}\n", trial.outcome()));
-        result.add(trial);
-        // The deletion at the end covers what this one leaves, and reports a failure.
-        let _ = bucket.empty();
     }
     drop(progress);
 
@@ -218,7 +237,7 @@ pub fn measure(
     // Closing takes seconds, in which a second Ctrl-C ends the process, so it follows the outputs.
     bucket.close()?;
     written?;
-    match result.best {
+    match result.advice {
         Some(_) => Ok(()),
         None if result.interrupted => Err(BenchError::new("interrupted before a trial had found a rate")),
         None if result.trials.iter().all(|trial| trial.failure.is_some()) => {

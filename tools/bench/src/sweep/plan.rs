@@ -12,6 +12,7 @@ use sakia_config::{
 use serde::Serialize;
 use usize_cast::FromUsize;
 
+use super::advice::{FINALISTS_MAX, ROUNDS};
 use super::{Host, Properties, SweepArgs};
 use crate::error::BenchError;
 use crate::runner::FREE_SPACE_DIVISOR;
@@ -28,8 +29,9 @@ const INHERITED_WAL_KEYS: &str = "remote.wal.compression. remote.wal.log.manager
 
 /// The time that a trial needs to start and to clean up.
 const TRIAL_OVERHEAD: Duration = Duration::from_secs(4);
-/// The number of rates for which a trial has time. That suffices for a result above a quarter of the unthrottled rate.
-const STEPS_PER_TRIAL: u32 = 8;
+/// The number of rates for which a trial has time. That suffices for most results above half the unthrottled rate, and
+/// the time that such a trial leaves goes to the later ones.
+const STEPS_PER_TRIAL: u32 = 12;
 /// The bounds of the time per rate, including the warm-up.
 const STEP_MIN: Duration = Duration::from_secs(1);
 const STEP_MAX: Duration = Duration::from_secs(30);
@@ -57,6 +59,16 @@ impl Combination {
         let mut pairs = vec![("shards", self.shards.to_string()), ("shard.cpus", cpus.to_owned())];
         pairs.extend(self.store_threads.map(|threads| ("remote.wal.store.threads", threads.to_string())));
         pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+
+    /// Orders combinations by how far they depart from `defaults`. The store threads weigh most, because they also
+    /// serve the downloads that no trial measures.
+    pub(super) fn distance_from(&self, defaults: &Self) -> (usize, usize, bool) {
+        (
+            self.store_threads.unwrap_or(0).abs_diff(defaults.store_threads.unwrap_or(0)),
+            self.shards.abs_diff(defaults.shards),
+            self.is_pinned != defaults.is_pinned,
+        )
     }
 
     /// Describes everything but the number of shards.
@@ -122,10 +134,10 @@ pub(super) struct Plan {
     pub(super) combinations: Vec<Combination>,
     /// The reason why a broker on this host would not pin the first combination that was left out.
     pub(super) pinning_obstacle: Option<UnpinnedReason>,
-    /// The number of shards that a broker with the whole host chooses by itself.
-    pub(super) default_shards: usize,
-    /// The number of store threads that such a broker chooses, or `None` if nothing is uploaded.
-    pub(super) default_store_threads: Option<usize>,
+    /// What a broker with the whole host chooses by itself.
+    pub(super) defaults: Combination,
+    /// The number of trials in all rounds, unless there are too few finalists.
+    pub(super) trials_max: usize,
     pub(super) log_dirs: Vec<PathBuf>,
     /// The load of every trial. Its warm-up and duration apply to each rate.
     pub(super) workload: Workload,
@@ -149,12 +161,20 @@ impl Plan {
         let broker_resources = HostResources { cpus: cpus.broker.len().min(host.resources.cpus), ..host.resources };
         let defaults = broker_config(args, host.resources, properties.clone())?;
         let fitting_shards = broker_config(args, broker_resources, properties.clone())?.shards;
+        let config_of = |combination: &Combination| {
+            let selected = properties.clone().into_iter().chain(combination.properties()).collect();
+            broker_config(args, host.resources, selected)
+        };
+
+        let store_threads = args.uploads().then_some(defaults.wal.store_threads);
+        let pinned = Combination { shards: defaults.shards, is_pinned: true, store_threads, shares_cpus: false };
+        let is_pinned = cpus.find_pinning_obstacle(&config_of(&pinned)?, &host.cpus.online()).is_none();
+        let default_combination = Combination { is_pinned, ..pinned };
 
         let mut combinations = Vec::new();
         let mut pinning_obstacle = None;
         for combination in candidates(args, defaults.shards, fitting_shards, defaults.wal.store_threads) {
-            let selected = properties.clone().into_iter().chain(combination.properties()).collect();
-            let config = broker_config(args, host.resources, selected)?;
+            let config = config_of(&combination)?;
             match cpus.find_pinning_obstacle(&config, &host.cpus.online()) {
                 None => combinations.push(Combination { shares_cpus: !cpus.can_separate(&config), ..combination }),
                 Some(reason) => pinning_obstacle = pinning_obstacle.or(Some(reason)),
@@ -166,7 +186,9 @@ impl Plan {
             return Err(BenchError::Invalid(format!("--pinning on is impossible, because {reason}")));
         };
         let mut workload = workload(args, shards_max, cpus.generator.len())?;
-        let step = step_time(args.budget, combinations.len())?;
+        let finalists = if combinations.len() > 1 { combinations.len().min(FINALISTS_MAX) } else { 0 };
+        let trials_max = combinations.len() + (ROUNDS - 1) * finalists;
+        let step = step_time(args.budget, trials_max)?;
         workload.warmup = step / 4;
         workload.duration = step - workload.warmup;
         settings::validate(&workload, true)?;
@@ -186,8 +208,8 @@ impl Plan {
             cpus,
             combinations,
             pinning_obstacle,
-            default_shards: defaults.shards,
-            default_store_threads: args.uploads().then_some(defaults.wal.store_threads),
+            defaults: default_combination,
+            trials_max,
             log_dirs: args.log_dirs.clone(),
             workload,
             p99_limit: args.p99,
@@ -269,11 +291,16 @@ fn use_same_cpus_with_and_without_pinning(combinations: &mut [Combination]) {
 /// Returns the user's workload, with defaults that can keep `shards` busy, as a load for one new broker.
 fn workload(args: &SweepArgs, shards: usize, generator_cpus: usize) -> Result<Workload, BenchError> {
     let file = args.workload.as_deref().map(Settings::load).transpose()?.unwrap_or_default();
-    let has_consumers = file.has(Section::Consumers) || args.settings.has(Section::Consumers);
+    let has_consumers =
+        args.workload.is_none() || file.has(Section::Consumers) || args.settings.has(Section::Consumers);
     let mut draft = Draft::new(if has_consumers { Mode::EndToEnd } else { Mode::Produce });
     let partitions = (4 * shards).max(12);
     let connections = (2 * shards).max(4);
-    let defaults = format!("threads = {generator_cpus}\npartitions = {partitions}\nconnections = {connections}");
+    let mut defaults = format!("threads = {generator_cpus}\npartitions = {partitions}\nconnections = {connections}\n");
+    if args.workload.is_none() {
+        // Most production traffic is compressed and has a reader, and both cost the shards CPU time.
+        defaults += &format!("compression = 'lz4'\ncompressibility = 0.7\nconsumers = {generator_cpus}");
+    }
     for layer in [&Settings::parse("the defaults", &defaults)?, &file, &args.settings] {
         draft.apply(layer)?;
     }
@@ -375,7 +402,7 @@ pub(super) mod tests {
     fn shard_counts_follow_the_cpus_and_end_with_the_brokers_default() {
         let shards = |cores, cpus, options: &str| -> Vec<usize> {
             let plan = plan(cores, cpus, &format!("--pinning off {options}"));
-            assert_eq!(plan.combinations.last().unwrap().shards, plan.default_shards);
+            assert_eq!(plan.combinations.last().unwrap().shards, plan.defaults.shards);
             plan.combinations.iter().map(|combination| combination.shards).collect()
         };
         assert_eq!([shards(1, 1, ""), shards(2, 2, ""), shards(8, 8, "")], [&[1][..], &[1, 2], &[1, 2, 4, 5, 7]]);
@@ -389,7 +416,7 @@ pub(super) mod tests {
             let plan = plan(cpus, cpus, "--shards 1 --pinning off --bucket bundled");
             let counts: Vec<_> = plan.combinations.iter().map(|combination| combination.store_threads).collect();
             assert_eq!(counts, expected);
-            assert!(counts.contains(&plan.default_store_threads));
+            assert!(counts.contains(&plan.defaults.store_threads));
         }
     }
 
@@ -423,6 +450,8 @@ pub(super) mod tests {
             trials(&small),
             ["1 shard, not pinned on 0-1", "1 shard, pinned on 0-1", "2 shards, not pinned on 0-1"]
         );
+        assert_eq!(small.defaults.to_string(), "2 shards, not pinned");
+        assert_eq!(plan(8, 8, "").defaults.to_string(), "7 shards, pinned");
         assert_eq!(small.pinning_obstacle, Some(UnpinnedReason::TooFewCpus { needed: 3, cpus: 2 }));
 
         // The quota covers the CPUs of a trial's broker, but not those of a broker with the whole host.
@@ -447,13 +476,14 @@ pub(super) mod tests {
 
     #[test]
     fn workload_overrides_the_defaults_and_the_budget_sets_its_times() {
-        let workload = plan(32, 64, "--shards 16 --workload omb-16-partitions --threads 3 --budget 72s").workload;
+        let workload = plan(32, 64, "--shards 16 --workload omb-16-partitions --threads 3 --budget 312s").workload;
         assert_eq!((workload.topics.partitions, workload.threads, workload.consumer.is_some()), (16, 3, true));
         assert_eq!([workload.warmup, workload.duration], [1, 3].map(Duration::from_secs));
         let workload = plan(32, 64, "--shards 16").workload;
-        assert_eq!((workload.topics.partitions, workload.threads, workload.consumer.is_some()), (64, 16, false));
-        let error = plan_on(host(2, 2), "--budget 35s").err().unwrap().to_string();
-        assert!(error.contains("at least 36s for 3 trials"), "{error}");
+        assert_eq!((workload.topics.partitions, workload.threads, workload.consumer.is_some()), (64, 16, true));
+        assert_eq!(workload.producer.unwrap().compression, crate::workload::Compression::Lz4);
+        let error = plan_on(host(2, 2), "--budget 143s").err().unwrap().to_string();
+        assert!(error.contains("at least 2m 24s for 9 trials"), "{error}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::error::BenchError;
 use crate::report::{CPU_AXIS, Figure, MB, RunName, THROUGHPUT_AXIS, add_curve, distinct, figure, fill_template};
 
 pub(super) fn render(result: &SweepResult) -> Result<String, BenchError> {
-    let note = format!("The highest steady rate with a p99 within {}.", result.settings["p99"]);
+    let note = format!("The highest steady rate with a p99 within {}, in the first round.", result.settings["p99"]);
     let figures = [
         by_shards(result, "Throughput against shards", &note, THROUGHPUT_AXIS, |trial| Some(trial.rate()? / MB)),
         by_shards(result, "Broker CPU against shards", "At that rate.", CPU_AXIS, |trial| trial.broker_cores),
@@ -24,7 +24,7 @@ pub(super) fn render(result: &SweepResult) -> Result<String, BenchError> {
         figures => Vec::from_iter(figures.into_iter().flatten()),
         columns => COLUMNS,
         rows => Vec::from_iter(result.trials.iter().map(Trial::cells)),
-        best => result.best,
+        spreads => result.spreads(),
         scope => result.scope,
         settings => result.settings,
     };
@@ -43,7 +43,7 @@ fn by_shards(
     let mut legend = Vec::new();
     let variants = distinct(result.trials.iter().map(|trial| trial.combination.variant()));
     for (name, color) in variants.into_iter().zip((0..PALETTE.len()).cycle()) {
-        let trials = result.trials.iter().filter(|trial| trial.combination.variant() == name);
+        let trials = result.trials.iter().filter(|trial| trial.round == 1 && trial.combination.variant() == name);
         let points = trials.filter_map(|trial| Some((trial.combination.shards as f64, value(trial)?)));
         add_curve(&mut chart, color, points.map(|point| Marker { color, is_hollow: false, point }).collect());
         legend.push(RunName { name, color });
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn page_has_the_chart_and_the_properties_and_escapes_failures() {
-        let page = render(&sweep([0, 50, 100, 99])).unwrap();
-        for part in ["Throughput against shards", "<svg", "shard.cpus=dedicated\nshards=4", "&lt;crash&gt;"] {
+        let page = render(&sweep([0, 150, 100, 99])).unwrap();
+        for part in ["Throughput against shards", "<svg", "shard.cpus=dedicated\nshards=2", "&lt;crash&gt;"] {
             assert!(page.contains(part), "{part} is missing in\n{page}");
         }
         assert!(!render(&sweep([0; 4])).unwrap().contains("<svg"));

@@ -1,4 +1,4 @@
-//! The result of a sweep, which `--json` prints, the choice of the best trial, and the summary as text.
+//! The result of a sweep, which `--json` prints, and the summary as text.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -8,38 +8,44 @@ use sakia_config::CpuList;
 use serde::Serialize;
 
 use super::Properties;
+use super::advice::{self, Advice, Finalist};
 use super::broker::Bucket;
 use super::plan::{Combination, Plan};
 use super::threads::BusyThread;
-use crate::report::Notice;
+use crate::report::{Notice, distinct};
 use crate::result::{EarlyEnd, MachineInfo, RateStep};
 use crate::runner::machine;
 use crate::settings;
 use crate::units::{exact_duration, format_latency, to_f64};
 
-/// Rates within this fraction of the highest one count as equal. The search alone is precise only to 5%.
-const NOISE_FRACTION: f64 = 0.07;
+/// The fraction of the CPU time from which other programs distort a trial. The kernel's threads take a few percent for
+/// the trial's own I/O.
+const OTHER_LOAD_MAX: f64 = 0.15;
 
 /// Precedes the properties of a sweep without uploads, whose shards can leave no CPUs for the store threads.
 const NO_STORE_COMMENT: &str =
     "# For a broker without an object store. If yours has one, run the sweep with --bucket.\n";
 
-pub(super) const COLUMNS: [&str; 7] =
-    ["shards", "pinning", "store threads", "throughput", "p99", "broker cores", "saturated thread"];
+pub(super) const COLUMNS: [&str; 8] =
+    ["round", "shards", "pinning", "store threads", "throughput", "p99", "broker cores", "saturated thread"];
 
 /// The measurement of one combination.
 #[derive(Serialize)]
 pub(super) struct Trial {
     #[serde(flatten)]
     pub(super) combination: Combination,
+    /// It counts from 1, and only the finalists have more than one.
+    pub(super) round: usize,
     /// The broker config that selects the combination.
     properties: Properties,
     /// The highest steady rate.
     pub(super) steady: Option<RateStep>,
     /// The broker's CPU use at that rate.
     pub(super) broker_cores: Option<f64>,
-    /// The busiest thread at the lowest rate that was not steady, or at the unthrottled rate if all were steady.
+    /// The busiest thread at the last rate that was not steady, or at the unthrottled rate if all were steady.
     pub(super) busiest_thread: Option<BusyThread>,
+    /// The fraction of the CPU time that went to other programs or was taken by the hypervisor.
+    pub(super) other_load: Option<f64>,
     /// The rates that were tried, in order.
     rate_steps: Vec<RateStep>,
     /// Set if the search ran out of time or disk space, in which case a higher steady rate may exist.
@@ -49,13 +55,15 @@ pub(super) struct Trial {
 }
 
 impl Trial {
-    pub(super) fn new(combination: Combination) -> Self {
+    pub(super) fn new(combination: Combination, round: usize) -> Self {
         Self {
             combination,
+            round,
             properties: combination.properties(),
             steady: None,
             broker_cores: None,
             busiest_thread: None,
+            other_load: None,
             rate_steps: Vec::new(),
             early_end: None,
             failure: None,
@@ -63,7 +71,7 @@ impl Trial {
         }
     }
 
-    /// The search bisects, so each steady rate is the highest so far, and each other rate is the lowest of its kind.
+    /// The search bisects, so each steady rate is the highest so far.
     pub(super) fn add_step(&mut self, step: RateStep, busiest: Option<BusyThread>) {
         if step.is_steady {
             self.steady = Some(step.clone());
@@ -82,6 +90,23 @@ impl Trial {
         self.steady.as_ref().map(|step| step.bytes_per_second.min(to_f64(step.target_bytes_per_second)))
     }
 
+    /// Returns the highest steady rate that the trial leaves possible, in bytes per second.
+    pub(super) fn upper_bound(&self) -> f64 {
+        if self.failure.is_some() {
+            return f64::INFINITY;
+        }
+        if self.early_end.is_none() {
+            return self.rate().unwrap_or(0.0);
+        }
+        let steady_target = self.steady.as_ref().map_or(0, |step| step.target_bytes_per_second);
+        let targets = self.rate_steps.iter().map(|step| step.target_bytes_per_second);
+        targets.filter(|target| *target > steady_target).min().map_or(f64::INFINITY, to_f64)
+    }
+
+    pub(super) fn has_other_load(&self) -> bool {
+        self.other_load.is_some_and(|load| load > OTHER_LOAD_MAX)
+    }
+
     pub(super) fn outcome(&self) -> String {
         match self.rate() {
             Some(rate) if self.early_end.is_none() => format::byte_rate(rate),
@@ -92,7 +117,7 @@ impl Trial {
     }
 
     /// Returns the values of [`COLUMNS`].
-    pub(super) fn cells(&self) -> [String; 7] {
+    pub(super) fn cells(&self) -> [String; 8] {
         let saturated = self.busiest_thread.as_ref().map(|thread| {
             let utilization = format!("{:.0}%", thread.utilization * 100.0);
             if thread.is_saturated() {
@@ -102,6 +127,7 @@ impl Trial {
             }
         });
         let cells = [
+            Some(self.round.to_string()),
             Some(self.combination.shards.to_string()),
             Some(if self.combination.is_pinned { "on" } else { "off" }.to_owned()),
             self.combination.store_threads.map(|threads| threads.to_string()),
@@ -121,10 +147,12 @@ impl Trial {
         const GENERATOR: &str = "The load generator was saturated, so the broker may be able to do more.";
         const BUCKET: &str = "The bundled bucket was saturated. Measure with your own bucket.";
         const STARVED: &str = "The busiest thread often waited for a CPU, which other threads or programs were using.";
+        const OTHER_LOAD: &str = "Other programs, or other guests of the hypervisor, took much of the CPU time.";
         let saturated = self.busiest_thread.as_ref().filter(|thread| thread.is_saturated());
         let is_limit = |name: &str| saturated.is_some_and(|thread| thread.name == name);
         let shares_cpus = self.combination.shares_cpus;
         let caveats = [
+            (self.has_other_load(), OTHER_LOAD),
             (shares_cpus && self.failure.is_none(), SHARED),
             (!shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
             (self.early_end == Some(EarlyEnd::Interrupted), OUT_OF_TIME),
@@ -148,14 +176,14 @@ pub struct SweepResult {
     /// What the trials have and have not exercised.
     pub(super) scope: Vec<String>,
     pub(super) trials: Vec<Trial>,
-    /// The index of the best trial. Rates within the noise of the highest one are a tie. The tie goes to the trial
-    /// whose number of store threads is closest to the default, then to fewer shards, and then to pinned shards.
-    pub(super) best: Option<usize>,
+    /// The combination that is closest to the defaults, followed by its strongest competitors.
+    pub(super) finalists: Vec<Finalist>,
+    /// Absent if no trial has found a rate.
+    pub(super) advice: Option<Advice>,
     /// Whether a signal ended the sweep early. The trial that was running is left out.
     pub(super) interrupted: bool,
-    /// `None` if nothing is uploaded.
     #[serde(skip)]
-    default_store_threads: Option<usize>,
+    defaults: Combination,
 }
 
 impl SweepResult {
@@ -169,39 +197,47 @@ impl SweepResult {
             settings,
             scope: scope(plan, bucket),
             trials: Vec::new(),
-            best: None,
+            finalists: Vec::new(),
+            advice: None,
             interrupted: false,
-            default_store_threads: plan.default_store_threads,
+            defaults: plan.defaults,
         }
     }
 
     pub(super) fn add(&mut self, trial: Trial) {
         self.trials.push(trial);
-        let highest = self.trials.iter().filter_map(Trial::rate).fold(0.0, f64::max);
-        let is_fastest = |trial: &Trial| trial.rate().is_some_and(|rate| rate >= highest * (1.0 - NOISE_FRACTION));
-        // Noise must not turn pinning off, which is the broker's default. Nor must it take away store threads, which
-        // also serve the downloads that no trial measures.
-        let default_store_threads = self.default_store_threads.unwrap_or(0);
-        let cost = |Combination { shards, is_pinned, store_threads, .. }| {
-            (default_store_threads.abs_diff(store_threads.unwrap_or(0)), shards, !is_pinned)
-        };
-        let fastest = self.trials.iter().enumerate().filter(|(_, trial)| is_fastest(trial));
-        self.best = fastest.min_by_key(|(_, trial)| cost(trial.combination)).map(|(index, _)| index);
+        self.finalists = advice::finalists(&self.trials, &self.defaults);
+        self.advice = advice::advise(&self.finalists, &self.trials, &self.defaults);
     }
 
-    /// Returns a sentence about the best trial, and its config in the format of `server.properties`.
-    pub fn recommendation(&self) -> Option<(String, String)> {
-        let best = &self.trials[self.best?];
-        let mut reason = format!("{} with a p99 within {}.", best.outcome(), self.settings["p99"]);
-        if self.trials.iter().any(|trial| trial.rate() > best.rate()) {
-            reason += &format!(" No trial was more than {} faster.", format::percent(NOISE_FRACTION));
+    /// Returns the combinations of the next round, which is empty if there is nothing to compare.
+    pub(super) fn combinations_to_repeat(&self) -> Vec<Combination> {
+        if self.finalists.len() < 2 {
+            return Vec::new();
         }
+        // A finalist must not win only because it does not compete with the load generator for its CPUs.
+        let shares_cpus = self.finalists.iter().any(|finalist| finalist.combination.shares_cpus);
+        self.finalists.iter().map(|finalist| Combination { shares_cpus, ..finalist.combination }).collect()
+    }
+
+    /// Returns the advice, and the config to set in the format of `server.properties`, which may be empty.
+    pub fn recommendation(&self) -> Option<(String, String)> {
+        let advice = self.advice.as_ref()?;
         let mut properties = String::new();
-        if best.combination.store_threads.is_none() {
+        if !advice.properties.is_empty() && self.defaults.store_threads.is_none() {
             properties.push_str(NO_STORE_COMMENT);
         }
-        properties.extend(best.properties.iter().map(|(key, value)| format!("{key}={value}\n")));
-        Some((reason, properties))
+        properties.extend(advice.properties.iter().map(|(key, value)| format!("{key}={value}\n")));
+        Some((advice.text.clone(), properties))
+    }
+
+    /// Returns a sentence about the rates of each finalist that has had several trials.
+    pub(super) fn spreads(&self) -> Vec<String> {
+        let describe = |finalist: &Finalist| {
+            let median = format::byte_rate(finalist.median);
+            format!("{}: {} in {} trials, median {median}.", finalist.combination, finalist.range(), finalist.trials)
+        };
+        self.finalists.iter().filter(|finalist| finalist.trials > 1).map(describe).collect()
     }
 
     /// Returns the failures and then the warnings. Trials with the same notice share it.
@@ -216,6 +252,8 @@ impl SweepResult {
         for runs in by_text.values_mut() {
             if runs.len() > 1 && runs.len() == self.trials.len() {
                 *runs = vec!["all trials".to_owned()];
+            } else {
+                *runs = distinct(runs.drain(..));
             }
         }
         if self.interrupted {
@@ -231,19 +269,21 @@ impl SweepResult {
 
     /// Returns the table of the trials, the notices and the recommendation.
     pub fn to_text(&self) -> String {
-        let row = |[shards, pinning, threads, rate, p99, cores, saturated]: [String; 7]| {
-            format!("{shards:>6}  {pinning:7}  {threads:>13}  {rate:>14}  {p99:>8}  {cores:>12}  {saturated}\n")
+        let row = |[round, shards, pinning, threads, rate, p99, cores, saturated]: [String; 8]| {
+            let combination = format!("{shards:>6}  {pinning:7}  {threads:>13}");
+            format!("{round:>5}  {combination}  {rate:>14}  {p99:>8}  {cores:>12}  {saturated}\n")
         };
         let mut text = format!("\n{}", row(COLUMNS.map(str::to_owned)));
         text.extend(self.trials.iter().map(|trial| row(trial.cells())));
         text.push('\n');
+        text.extend(self.spreads().iter().map(|spread| format::wrap("finalist ", spread)));
         text.extend(self.scope.iter().map(|note| format::wrap("note     ", note)));
         for Notice { is_failure, text: notice, runs } in self.notices() {
             let trials = if runs.is_empty() { String::new() } else { format!("[{}]", runs.join("; ")) };
             text += &format::wrap(if is_failure { "failure  " } else { "warning  " }, &format!("{notice} {trials}"));
         }
-        if let Some((reason, properties)) = self.recommendation() {
-            text += &format!("\n# Best: {reason}\n{properties}");
+        if let Some((advice, properties)) = self.recommendation() {
+            text += &format!("\n# {advice}\n{properties}");
         }
         text
     }
@@ -268,9 +308,9 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
             name_cpus(&plan.cpus.generator),
             name_cpus(&plan.cpus.broker)
         ),
-        format!("By default, a broker with the whole host runs {}.", format::quantity(plan.default_shards, "shard")),
+        format!("By default, a broker with the whole host runs {}.", format::quantity(plan.defaults.shards, "shard")),
     ];
-    if let Some(threads) = plan.default_store_threads {
+    if let Some(threads) = plan.defaults.store_threads {
         let threads = format::quantity(threads, "store thread");
         notes.push(format!("Followers' downloads need store threads too, so a tie goes to the default of {threads}."));
     }
@@ -301,34 +341,50 @@ pub(super) mod tests {
         Some(BusyThread { name: name.to_owned(), utilization, waiting: 0.0 })
     }
 
-    /// Returns a sweep of two and four shards, each without and with pinning. For 0, a trial fails at a high rate.
-    pub(in crate::sweep) fn sweep(megabytes: [u32; 4]) -> SweepResult {
-        let plan = plan(5, 5, "--shards 2,4");
-        let mut result = SweepResult::new(&plan, &Bucket::None);
-        for (combination, megabytes) in plan.combinations.iter().zip(megabytes) {
-            let mut trial = Trial::new(*combination);
-            trial.failure = (megabytes == 0).then(|| "<crash>".to_owned());
-            trial.add_step(step(if megabytes == 0 { 9000 } else { megabytes }, true), None);
-            result.add(trial);
+    /// Returns a trial with one steady rate. For 0, it fails at a high rate.
+    pub(in crate::sweep) fn trial(combination: Combination, round: usize, megabytes: u32) -> Trial {
+        let mut trial = Trial::new(combination, round);
+        trial.failure = (megabytes == 0).then(|| "<crash>".to_owned());
+        trial.add_step(step(if megabytes == 0 { 9000 } else { megabytes }, true), None);
+        trial
+    }
+
+    /// Runs all rounds of `plan`, in which each combination always has the same rate.
+    fn run_rounds(plan: &Plan, megabytes: &[u32]) -> SweepResult {
+        let mut result = SweepResult::new(plan, &Bucket::None);
+        for round in 1..=advice::ROUNDS {
+            for combination in if round == 1 { plan.combinations.clone() } else { result.combinations_to_repeat() } {
+                let position =
+                    plan.combinations.iter().position(|it| it.properties() == combination.properties()).unwrap();
+                result.add(trial(combination, round, megabytes[position]));
+            }
         }
+        assert!(result.trials.len() <= plan.trials_max);
         result
     }
 
+    /// Returns a sweep of two and four shards, each without and with pinning. The last combination is the default.
+    pub(in crate::sweep) fn sweep(megabytes: [u32; 4]) -> SweepResult {
+        run_rounds(&plan(5, 5, "--shards 2,4"), &megabytes)
+    }
+
     #[test]
-    fn difference_within_the_noise_goes_to_the_cheaper_combination() {
-        let rates = [[96, 90, 100, 99], [96, 95, 100, 99], [50, 50, 80, 100], [0, 50, 0, 40], [0; 4]];
-        assert_eq!(rates.map(|rates| sweep(rates).best), [Some(0), Some(1), Some(3), Some(1), None]);
+    fn difference_within_the_noise_keeps_the_defaults() {
+        let (advice, properties) = sweep([96, 105, 100, 99]).recommendation().unwrap();
+        assert!(advice.starts_with("Keep the defaults") && properties.is_empty(), "{advice}\n{properties}");
+        assert_eq!(sweep([0; 4]).recommendation(), None);
+    }
+
+    #[test]
+    fn finalists_run_on_the_same_cpus() {
+        let result = sweep([96, 105, 100, 99]);
+        assert!(!result.trials[0].combination.shares_cpus);
+        assert!(result.trials[4..].iter().all(|trial| trial.combination.shares_cpus));
     }
 
     #[test]
     fn tie_goes_to_the_default_number_of_store_threads() {
-        let plan = plan(16, 16, "--shards 2 --pinning off --store-threads 1,4,8");
-        let mut result = SweepResult::new(&plan, &Bucket::Bundled);
-        for combination in &plan.combinations {
-            let mut trial = Trial::new(*combination);
-            trial.add_step(step(100, true), None);
-            result.add(trial);
-        }
+        let result = run_rounds(&plan(16, 16, "--shards 2 --pinning off --store-threads 1,4,8"), &[100; 3]);
         assert_eq!(result.recommendation().unwrap().1, "remote.wal.store.threads=4\nshard.cpus=none\nshards=2\n");
     }
 
@@ -345,19 +401,20 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn saturated_thread_is_that_of_the_lowest_rate_that_was_not_steady() {
-        let mut trial = Trial::new(plan(2, 2, "").combinations[0]);
+    fn saturated_thread_is_that_of_the_last_rate_that_was_not_steady() {
+        let mut trial = Trial::new(plan(2, 2, "").combinations[0], 1);
         trial.add_step(step(100, false), busy("combiner", 0.97));
         trial.add_step(step(50, true), busy("shard-0", 0.3));
-        assert_eq!(trial.cells()[6], "combiner (97%)");
+        assert_eq!(trial.cells()[7], "combiner (97%)");
         trial.add_step(step(75, false), busy("shard-0", 0.5));
-        assert_eq!([&trial.cells()[3], &trial.cells()[6]], ["50 MB/s", "none (shard-0 at 50%)"]);
+        assert_eq!([&trial.cells()[4], &trial.cells()[7]], ["50 MB/s", "none (shard-0 at 50%)"]);
     }
 
     #[test]
     fn summary_reports_failures_and_shared_cpus_and_ends_with_the_properties() {
-        let text = sweep([0, 96, 100, 99]).to_text();
+        let text = sweep([0, 150, 100, 99]).to_text();
+        assert!(text.contains("finalist 2 shards, pinned: 150 MB/s to 150 MB/s in 3 trials"), "{text}");
         assert!(text.contains("failure  <crash> [2 shards, not pinned]") && text.contains("shared CPUs"), "{text}");
-        assert!(text.ends_with(&format!("faster.\n{NO_STORE_COMMENT}shard.cpus=dedicated\nshards=2\n")), "{text}");
+        assert!(text.ends_with(&format!("99 MB/s.\n{NO_STORE_COMMENT}shard.cpus=dedicated\nshards=2\n")), "{text}");
     }
 }

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use sakia_admin::format;
 
 use super::broker::{Bucket, LocalBroker};
-use super::plan::{Combination, Plan};
+use super::other_load::CpuReading;
+use super::plan::Plan;
 use super::result::Trial;
 use super::threads::{BusyThread, BusyTimes, ProcessIds};
 use crate::cli::summary;
@@ -37,15 +38,17 @@ enum SearchEvent {
 /// regularly with what the trial is doing.
 pub(super) fn run(
     plan: &Plan,
-    combination: &Combination,
+    mut trial: Trial,
     bucket: &Bucket,
     deadline: Instant,
     interrupt: &AtomicBool,
     show: &mut dyn FnMut(&str),
 ) -> Trial {
-    let mut trial = Trial::new(*combination);
+    let cpus = plan.host.cpus.online();
+    let before = CpuReading::take(&cpus);
     let is_due = || interrupt.load(Ordering::Relaxed) || Instant::now() + STOP_MARGIN >= deadline;
     trial.failure = measure(plan, bucket, &is_due, show, &mut trial).err().map(|error| error.to_string());
+    trial.other_load = before.zip(CpuReading::take(&cpus)).map(|(before, after)| after.other_load_since(&before));
     trial
 }
 
@@ -109,14 +112,13 @@ fn search(options: &RunOptions, ids: ProcessIds, events: &Sender<SearchEvent>) {
     // A send fails only if the search has been abandoned.
     let send = |event| drop(events.send(event));
     let mut warmed_up = BusyTimes::read(ids);
-    let result = runner::run_observed(options, &mut |event| {
-        let busiest = || BusyTimes::read(ids).busiest_since(&warmed_up);
-        match event {
-            Event::UnthrottledMeasured => send(SearchEvent::Unthrottled(busiest())),
-            Event::RateTried(step) => send(SearchEvent::RateTried(step.clone(), busiest())),
-            Event::Sampled(point) if point.is_warmup => warmed_up = BusyTimes::read(ids),
-            _ => {}
-        }
+    let mut busiest = None;
+    let result = runner::run_observed(options, &mut |event| match event {
+        Event::Sampled(point) if point.is_warmup => warmed_up = BusyTimes::read(ids),
+        Event::Sampled(_) => busiest = BusyTimes::read(ids).busiest_since(&warmed_up),
+        Event::UnthrottledMeasured => send(SearchEvent::Unthrottled(busiest.take())),
+        Event::RateTried(step) => send(SearchEvent::RateTried(step.clone(), busiest.take())),
+        _ => {}
     });
     send(SearchEvent::Ended(result.map(Box::new)));
 }
@@ -151,7 +153,7 @@ mod tests {
     use crate::sweep::result::tests::step;
 
     fn trial(is_steady: bool) -> Trial {
-        let mut trial = Trial::new(plan(2, 2, "").combinations[0]);
+        let mut trial = Trial::new(plan(2, 2, "").combinations[0], 1);
         trial.add_step(step(50, is_steady), None);
         trial
     }

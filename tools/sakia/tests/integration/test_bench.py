@@ -32,6 +32,10 @@ def bench(cluster, *args):
     return json.loads(process.stdout)
 
 
+def latency_samples(stream):
+    return sum(count for _, count in stream["latency"]["histogram"])
+
+
 def created_topics(cluster):
     return [topic for topic in cluster.topics() if topic.startswith("sakia-bench")]
 
@@ -55,7 +59,11 @@ class BackgroundBench:
         wait_for("the load to start", has_started, 60)
 
     def interrupt(self):
-        assert self.process.stop(signal.SIGINT, 60) == 0, self.process.log()
+        self.process.popen.send_signal(signal.SIGINT)
+        return self.result()
+
+    def result(self):
+        assert self.process.wait(60) == 0, self.process.log()
         return json.loads(self.result_path.read_text())
 
 
@@ -83,7 +91,8 @@ def test_produce_reports_everything_and_deletes_its_topic(cluster):
 
     produced, brokers = result["produce"], result["brokers"]
     assert produced["bytes"] == 1000 * produced["records"] > 0 and result["consume"] is None
-    assert sum(count for _, count in produced["latency"]["histogram"]) == produced["records"]
+    # The records that were in flight at the end have a latency, but do not count towards the throughput.
+    assert produced["records"] <= latency_samples(produced) <= 1.2 * produced["records"] + 500
     assert brokers["cpu_seconds"] > 0 and brokers["bucket_requests"]["PUT"] > 0 and brokers["dollars_per_gb"] > 0
     wait_until_created_topics_are_deleted(cluster)
 
@@ -151,6 +160,27 @@ def test_find_max_fails_if_no_rate_meets_the_limit(cluster):
     assert any(messages.BENCH_NO_STEADY_RATE in warning for warning in result["warnings"])
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("pauses_at", [(), (7, 12, 27)])
+def test_find_max_finds_a_quota_despite_pauses(sandbox, cluster, pauses_at):
+    # Each case has a client of its own, whose quota still has its burst.
+    topic, quota = f"quota-{len(pauses_at)}", 2_000_000
+    cluster.create_topic(topic, 1)
+    cluster.admin("quota", "set", "--client-id", topic, "--producer-byte-rate", f"{quota}B/s")
+    properties, result_path = sandbox.path / "client.properties", sandbox.path / "result.json"
+    properties.write_text(f"client.id={topic}\n")
+    options = ("--topic", topic, "--acks", 1, *SMALL_WINDOW, "-b", cluster.bootstrap, "--command-config", properties)
+    search = ("--find-max", "--p99", "200ms", "--json", result_path)
+    process = sandbox.spawn("bench", [binary("sakia"), "bench", "produce", *options, *search])
+    started = time.monotonic()
+    for seconds in pauses_at:
+        time.sleep(max(0, started + seconds - time.monotonic()))
+        with cluster.paused(cluster.leader(topic)):
+            time.sleep(0.7)
+    assert process.wait(180) == 0, process.log()
+    assert json.loads(result_path.read_text())["produce"]["bytes_per_second"] == pytest.approx(quota, rel=0.1)
+
+
 @pytest.mark.parametrize(
     ("args", "message"),
     [
@@ -208,6 +238,26 @@ def test_paused_broker_shows_in_p99_and_ctrl_c_saves_the_result(sandbox, cluster
     wait_until_created_topics_are_deleted(cluster)
 
 
+@pytest.mark.parametrize(
+    ("command", "acks", "stream"), [("produce", 1, "produce"), ("e2e", 1, "consume"), ("e2e", 0, "consume")]
+)
+@pytest.mark.parametrize("outlasts_the_wait", [False, True])
+def test_stall_at_the_end_of_a_run_shows_in_the_latency(sandbox, cluster, command, acks, stream, outlasts_the_wait):
+    options = ("--partitions", 1, "--replication-factor", 1, "--connections", 1, "--in-flight", 1, "--acks", acks)
+    run = BackgroundBench(sandbox, cluster, command, *options)
+    (topic,) = created_topics(cluster)
+    with cluster.paused(cluster.leader(topic)):
+        time.sleep(1)
+        run.process.popen.send_signal(signal.SIGINT)
+        time.sleep(12 if outlasts_the_wait else 1)
+    result = run.result()
+    assert result[stream]["latency"]["p99_us"] > (9_900_000 if outlasts_the_wait else 1_500_000)
+    assert latency_samples(result[stream]) == pytest.approx(200 * result["duration_seconds"], rel=0.1)
+    assert any("real latency is higher" in warning for warning in result["warnings"]) == outlasts_the_wait
+    cluster.admin("cluster", "health", "--wait")
+    wait_until_created_topics_are_deleted(cluster)
+
+
 def test_verify_passes_across_the_crash_of_a_leader(sandbox, cluster):
     run = BackgroundBench(sandbox, cluster, "produce", "--verify", "--partitions", 2)
     (topic,) = created_topics(cluster)
@@ -230,20 +280,20 @@ def test_sweep_prints_the_finished_trials_and_cleans_up_after_ctrl_c(sandbox):
     (drive / "other").touch()
     result_path = sandbox.path / "sweep.json"
     report = sandbox.path / "sweep.html"
-    options = ("--log-dirs", drive, "--p99", "5s", "--shards", 1, "--store-threads", 1, "--budget", "36s")
+    options = ("--log-dirs", drive, "--p99", "5s", "--shards", 1, "--store-threads", 1, "--budget", "96s")
     with result_path.open("w") as output:
         command = [binary("sakia"), "bench", "sweep", *options, *SMALL_WINDOW, "--json", "--report", report]
         process = sandbox.spawn("sweep", command, stdout=output)
 
     def second_broker_has_data():
         process.assert_running()
-        return re.search(r"trial 1 of 2 .*: (≥ )?[\d.]+ .?B/s\n", process.log()) and list(drive.glob("*/data/*"))
+        return re.search(r"trial 1 of 6 .*: (≥ )?[\d.]+ .?B/s\n", process.log()) and list(drive.glob("*/data/*"))
 
     wait_for("the second trial", second_broker_has_data, 60)
     assert process.stop(signal.SIGINT, 60) == 0, process.log()
     result = json.loads(result_path.read_text())
     (trial,) = result["trials"]
-    assert result["interrupted"] and result["best"] == 0 and trial["busiest_thread"]
+    assert result["interrupted"] and result["advice"]["verdict"] == "inconclusive" and trial["busiest_thread"]
     assert trial["properties"] == {"shards": "1", "shard.cpus": "none", "remote.wal.store.threads": "1"}
     assert "Throughput against shards" in report.read_text()
     assert [path.name for path in drive.iterdir()] == ["other"]

@@ -87,6 +87,15 @@ def test_failed_parts_do_not_stop_the_later_ones_and_other_topics_are_untouched(
     assert_cleaned_up(cluster)
 
 
+def test_fault_command_that_crashes_nothing_fails(sandbox, cluster):
+    process = spawn(sandbox, cluster, *SHORT, "--fault-command", "true")
+    assert process.wait(300) == EXIT_FAILURE, process.log()
+    parts = read_parts(sandbox)
+    for name in FAULT_TESTS:
+        assert parts[name]["status"] == "failed" and "did not crash broker" in parts[name]["summary"], parts[name]
+    assert_cleaned_up(cluster)
+
+
 def test_interrupt_cleans_up_and_writes_the_report(sandbox, cluster):
     process = spawn(sandbox, cluster, "--fault-duration", "1m", "--fault-rate", "200kB/s")
     wait_for("the first fault", lambda: "transferred all leaderships" in process.log(), 180)
@@ -102,7 +111,7 @@ def test_all_parts_pass_while_brokers_are_killed(sandbox, cluster):
     drive.mkdir()
     # The test acts as the supervisor. The command ends once the broker has been killed and started.
     command = f"echo $BROKER_ID > {request}.new; mv {request}.new {request}; while [ -e {request} ]; do sleep 0.1; done"
-    sweep = ("--log-dirs", drive, "--sweep-budget", "100s", "--p99", "5s")
+    sweep = ("--log-dirs", drive, "--sweep-budget", "230s", "--p99", "5s")
     process = spawn(sandbox, cluster, *SHORT, *sweep, "--fault-command", command)
     killed = []
 

@@ -13,6 +13,7 @@ mod session;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub(super) struct Position {
 #[derive(Default)]
 pub(super) struct Progress {
     positions: Vec<Mutex<Position>>,
+    /// The offset that follows the acknowledged records of each partition.
+    acknowledged_ends: Vec<AtomicI64>,
     /// The group generation in which each consumer has its assignment.
     generations: Mutex<Vec<Option<i32>>>,
     /// Takes the consumers' pauses if the load reports those of its producers.
@@ -78,7 +81,30 @@ impl Progress {
             };
             positions.push(Mutex::new(Position { next_offset, high_watermark: end, initial_end: end }));
         }
-        Ok(Self { positions, generations: Mutex::new(vec![None; spec.consumers]), ..Self::default() })
+        Ok(Self {
+            acknowledged_ends: positions.iter().map(|position| AtomicI64::new(lock(position).initial_end)).collect(),
+            positions,
+            generations: Mutex::new(vec![None; spec.consumers]),
+            ..Self::default()
+        })
+    }
+
+    /// Notes an acknowledged batch, unless the load has no consumers. One without an offset, as with `acks=0`, is
+    /// assumed to follow the earlier ones.
+    pub(super) fn acknowledge(&self, partition: usize, base_offset: Option<i64>, records: u32) {
+        let Some(end) = self.acknowledged_ends.get(partition) else { return };
+        match base_offset {
+            Some(base_offset) => end.fetch_max(base_offset.saturating_add(records.into()), Ordering::Relaxed),
+            None => end.fetch_add(records.into(), Ordering::Relaxed),
+        };
+    }
+
+    /// Returns the number of offsets that the consumers have to read to get every acknowledged record.
+    pub(super) fn unread_records(&self) -> u64 {
+        let unread = |(end, position): (&AtomicI64, &Mutex<Position>)| {
+            u64::try_from(end.load(Ordering::Relaxed) - lock(position).next_offset).unwrap_or(0)
+        };
+        self.acknowledged_ends.iter().zip(&self.positions).map(unread).sum()
     }
 
     pub(super) fn position(&self, partition: usize) -> MutexGuard<'_, Position> {
@@ -140,7 +166,7 @@ impl Consumer {
             }
         }
         load.control.report_ready();
-        let first_phase = if self.spec().is_deferred { Phase::Draining } else { Phase::Running };
+        let first_phase = if self.spec().is_deferred { Phase::Finishing } else { Phase::Running };
         while load.control.phase() < first_phase {
             sleep(load.control.poll_interval()).await;
         }

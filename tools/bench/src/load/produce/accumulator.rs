@@ -15,9 +15,13 @@ use std::time::Duration;
 use super::RecordPlan;
 use super::schedule::{Schedule, Turns};
 use crate::settings::IDEMPOTENT_IN_FLIGHT_MAX;
+use crate::units::{to_f64, to_u64};
 
 /// `max.request.size`, before compression. A larger batch is sent alone.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// A longer backlog of one partition, which only an absurd rate causes, counts as this many records.
+const BACKLOG_RECORDS_MAX: u64 = 1 << 36;
 
 /// Describes a batch completely, so that a retry encodes the same records again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,6 +41,20 @@ pub(super) struct Batch {
     pub last_due: Duration,
     /// Whether the response to the current attempt has been handled.
     pub is_handled: bool,
+}
+
+/// Records of one partition that were due at even intervals, and have not been acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct DueRecords {
+    pub records: u64,
+    pub first_due: Duration,
+    pub last_due: Duration,
+}
+
+impl From<&Batch> for DueRecords {
+    fn from(batch: &Batch) -> Self {
+        Self { records: batch.records.into(), first_due: batch.first_due, last_due: batch.last_due }
+    }
 }
 
 /// The producer epoch of a partition. Kafka's sequence numbers restart with each epoch.
@@ -132,6 +150,24 @@ impl Accumulator {
     pub(super) fn stop(&mut self) {
         self.schedule = None;
         (0..self.partitions.len()).for_each(|partition| self.requeue(partition));
+    }
+
+    /// Returns the records that are due at `now`, but in no batch yet. Without a rate, there are none.
+    pub(super) fn backlog(&self, now: Duration) -> Vec<DueRecords> {
+        let (Some(schedule), None) = (&self.schedule, self.horizon) else { return Vec::new() };
+        let record_bytes = self.plan.pool.mean_record_bytes.max(1.0);
+        let backlog_of = |(partition, state): (usize, &PartitionState)| {
+            let due =
+                |index| schedule.due(&self.turns, partition, state.position + to_u64(to_f64(index) * record_bytes));
+            let records = count_while(|index| due(index) <= now);
+            (records > 0).then(|| DueRecords { records, first_due: due(0), last_due: due(records - 1) })
+        };
+        self.partitions.iter().enumerate().filter_map(backlog_of).collect()
+    }
+
+    /// Returns the failed batches that have not been sent again yet.
+    pub(super) fn retries(&self) -> impl Iterator<Item = &Batch> {
+        self.partitions.iter().flat_map(|state| &state.retries)
     }
 
     /// Sends new records without keys, including the backlog, only to `targets`. [`Self::route`] must be called next.
@@ -364,4 +400,20 @@ impl Accumulator {
         let ready_at = full_at.min(opened_at.saturating_add(spec.linger));
         Some(QueueEntry { ready_at, opened_at: self.plan.keys.is_some().then_some(opened_at) })
     }
+}
+
+/// Returns the first index for which `is_due` is false, in logarithmic time. It must be false for all later ones too.
+fn count_while(is_due: impl Fn(u64) -> bool) -> u64 {
+    let mut step = 1;
+    while step < BACKLOG_RECORDS_MAX && is_due(step - 1) {
+        step *= 2;
+    }
+    let mut count = 0;
+    while step > 1 {
+        step /= 2;
+        if is_due(count + step - 1) {
+            count += step;
+        }
+    }
+    count
 }

@@ -26,16 +26,18 @@ use futures_lite::future;
 use sakia_client::ClusterClient;
 use usize_cast::FromUsize;
 
-use self::accumulator::Accumulator;
+use self::accumulator::{Accumulator, DueRecords};
 pub(super) use self::encoder::CompressedBodies;
 use self::encoder::{BatchEncoder, ProducerIdentity};
 use self::keys::KeySpace;
 use self::pool::BatchPool;
 use self::sender::{Pipeline, Sender};
+use super::DRAIN_TIMEOUT;
 use super::clock::Alarm;
 use super::cluster::Routing;
 use super::connection::{Connection, RequestError};
-use super::context::Phase;
+use super::context::{Pace, Phase};
+use super::stats::BatchLatency;
 use super::worker::Worker;
 use crate::error::BenchError;
 use crate::workload::{Compression, KeyDistribution, ProducerSpec};
@@ -95,7 +97,7 @@ impl ProducerPlan {
     }
 }
 
-/// Runs the producer with the given index until it has drained.
+/// Runs the producer with the given index until the load finishes.
 pub(super) async fn run(
     worker: Worker,
     index: usize,
@@ -113,12 +115,12 @@ pub(super) async fn run(
         links: Vec::new(),
         routing: load.cluster.routing(),
         routing_version: None,
-        rate_version: None,
+        pace_version: None,
+        drain: None,
         is_ready: false,
         alarm: Alarm::new(),
     };
     future::poll_fn(|cx| producer.poll(cx)).await?;
-    load.control.report_drained();
     // Closing a connection could discard requests with `acks=0` that the broker has not read yet.
     future::pending().await
 }
@@ -135,6 +137,13 @@ enum LinkState {
     Connected(Box<Pipeline>),
 }
 
+/// A wait for the batches that were sent before the end of a measurement.
+struct Drain {
+    deadline: Duration,
+    /// The records that were due by that end, and are never sent.
+    backlog: Vec<DueRecords>,
+}
+
 struct Producer {
     worker: Worker,
     sender: Sender,
@@ -142,7 +151,8 @@ struct Producer {
     links: Vec<Link>,
     routing: Arc<Routing>,
     routing_version: Option<u64>,
-    rate_version: Option<u64>,
+    pace_version: Option<u64>,
+    drain: Option<Drain>,
     is_ready: bool,
     alarm: Alarm,
 }
@@ -150,7 +160,9 @@ struct Producer {
 impl Producer {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BenchError>> {
         let phase = self.worker.load.control.phase();
-        self.follow_phase(phase);
+        if phase >= Phase::Running {
+            self.follow_pace();
+        }
         self.follow_routing();
         for broker in 0..self.links.len() {
             match self.poll_link(broker, cx) {
@@ -159,6 +171,7 @@ impl Producer {
                 Err(RequestError::Fatal(error)) => return Poll::Ready(Err(error)),
             }
         }
+        self.maybe_end_drain();
         let is_connected = |broker: usize| matches!(self.links[broker].state, LinkState::Connected(_));
         self.sender.review_pauses(is_connected)?;
         let load = &*self.worker.load;
@@ -167,7 +180,7 @@ impl Producer {
             self.is_ready = true;
             load.control.report_ready();
         }
-        if phase >= Phase::Draining && accumulator.is_drained() {
+        if phase >= Phase::Finishing && accumulator.is_drained() {
             return Poll::Ready(Ok(()));
         }
         accumulator.advance_horizon();
@@ -181,16 +194,46 @@ impl Producer {
         Poll::Pending
     }
 
-    fn follow_phase(&mut self, phase: Phase) {
+    fn follow_pace(&mut self) {
         let load = &*self.worker.load;
-        let version = (phase == Phase::Running).then(|| load.control.rate_version());
-        if version != self.rate_version {
-            self.rate_version = version;
-            match version {
-                Some(_) => self.sender.accumulator.start(load.control.rate(), load.clock.now()),
-                None => self.sender.accumulator.stop(),
+        let Some(pace) = load.control.new_pace(&mut self.pace_version) else { return };
+        let accumulator = &mut self.sender.accumulator;
+        let now = load.clock.now();
+        match pace {
+            Pace::Sending(rate) => {
+                self.drain = None;
+                accumulator.start(rate, now);
+            }
+            Pace::Draining => {
+                self.drain = Some(Drain { deadline: now + DRAIN_TIMEOUT, backlog: accumulator.backlog(now) });
+                accumulator.stop();
             }
         }
+    }
+
+    /// Ends a drain that is complete or has timed out. Each record that is still unacknowledged gets the time since it
+    /// was due as its latency, which is a lower bound.
+    fn maybe_end_drain(&mut self) {
+        let load = &*self.worker.load;
+        let accumulator = &self.sender.accumulator;
+        let has_ended = |drain: &mut Drain| accumulator.is_drained() || load.clock.now() >= drain.deadline;
+        let Some(drain) = self.drain.take_if(has_ended) else { return };
+        let pipelines = self.links.iter().filter_map(|link| match &link.state {
+            LinkState::Connected(pipeline) => Some(pipeline),
+            _ => None,
+        });
+        let batches = pipelines.flat_map(|pipeline| pipeline.unacknowledged_batches()).chain(accumulator.retries());
+        let now = load.clock.now();
+        let mut stats = self.worker.thread.stats();
+        stats.has_timed_out |= !accumulator.is_drained();
+        for DueRecords { records, first_due, last_due } in batches.map(DueRecords::from).chain(drain.backlog) {
+            let latency = BatchLatency::until(now, first_due, last_due);
+            stats.produced.record_latency(records, latency);
+            if load.measures_end_to_end() {
+                stats.consumed.record_latency(records, latency);
+            }
+        }
+        load.control.report_drained();
     }
 
     fn follow_routing(&mut self) {

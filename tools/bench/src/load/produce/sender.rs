@@ -57,6 +57,10 @@ impl Pipeline {
         self.connection.is_session_expiring() && self.requests.is_empty()
     }
 
+    pub(super) fn unacknowledged_batches(&self) -> impl Iterator<Item = &Batch> {
+        self.requests.iter().flat_map(|request| &request.batches).filter(|batch| !batch.is_handled)
+    }
+
     pub(super) async fn renew_session(mut self) -> io::Result<Connection> {
         self.connection.renew_session().await?;
         Ok(self.connection)
@@ -276,6 +280,7 @@ impl Sender {
         let load = &*self.worker.load;
         let latency = BatchLatency::until(now, batch.first_due, batch.last_due);
         self.worker.thread.stats().produced.record(batch.records, batch.bytes, Some(latency));
+        load.progress.acknowledge(batch.partition, base_offset, batch.records);
         if let Some(verifier) = &load.verifier {
             let sequences = batch.sequence..batch.sequence + u64::from(batch.records);
             verifier.ledger(batch.partition).acknowledge(self.encoder.producer_index(), sequences, base_offset);

@@ -70,6 +70,23 @@ fn with_batches_in_flight(count: usize) -> (Accumulator, Vec<Batch>) {
 }
 
 #[test]
+fn backlog_has_every_record_that_is_due_and_in_no_batch() {
+    for keys in [KeyDistribution::None, KeyDistribution::Uniform { keys: 1000 }] {
+        let spec = ProducerSpec { keys, ..spec() };
+        let mut accumulator = start(&spec, 4, Some(1_000_000));
+        let requests = run_between(&mut accumulator, ms(0), ms(1000));
+        let sent: u32 = requests.iter().flat_map(|(_, batches)| batches).map(|batch| batch.records).sum();
+        let backlog = accumulator.backlog(ms(3000));
+        let due = 3e6 / mean_record_bytes(&spec).unwrap();
+        let counted = u64::from(sent) + backlog.iter().map(|due| due.records).sum::<u64>();
+        assert!((counted as f64 - due).abs() <= 4.0, "{keys:?}: {counted} of {due}");
+        let is_plausible = |due: &DueRecords| due.first_due < ms(1100) && (ms(2900)..=ms(3000)).contains(&due.last_due);
+        assert!(backlog.iter().all(is_plausible), "{backlog:?}");
+    }
+    assert_eq!(start(&spec(), 4, None).backlog(ms(3000)), []);
+}
+
+#[test]
 fn targets_get_the_whole_rate_and_keep_the_backlog_when_they_change() {
     let mut accumulator = start(&spec(), 4, Some(1_000_000));
     let mut run = |targets: &[usize], from, to| {

@@ -66,7 +66,7 @@ pub(crate) struct ValidateArgs {
     /// Existing directories on this host's drives; the drive test and the sweep need them, and saturate the host
     #[arg(long, value_name = "DIR,…", value_delimiter = ',')]
     log_dirs: Vec<PathBuf>,
-    /// Limit on the p99 produce latency in the sweep
+    /// Limit on the p99 end-to-end latency in the sweep
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse::duration, requires = "log_dirs")]
     p99: Duration,
     /// Time limit of the sweep
@@ -257,8 +257,8 @@ fn run_sweep(args: &ValidateArgs, buckets: Option<&str>, interrupt: &AtomicBool)
     let sweep_args = SweepArgs::new(args.log_dirs.clone(), args.p99, bucket, args.sweep_budget);
     let mut outcome = Outcome::skipped("interrupted");
     let measured = sweep::measure(&sweep_args, ConfigArgs::default().inspect()?, interrupt, |result| {
-        let best = result.recommendation().map(|(reason, _)| reason).unwrap_or_default();
-        outcome = Outcome { status: Status::Passed, summary: best, text: result.to_text(), details: json!(result) };
+        let advice = result.recommendation().map(|(advice, _)| advice).unwrap_or_default();
+        outcome = Outcome { status: Status::Passed, summary: advice, text: result.to_text(), details: json!(result) };
         Ok(())
     });
     if let Err(error) = measured {
