@@ -7,19 +7,22 @@
 //! only its output, and it stops when that exceeds the size limit.
 //!
 //! The records are not assumed to be those that were validated. A zstd frame with a match outside its window can
-//! decompress differently each time.
+//! decompress differently each time, so the result is validated again if the records exceed the window.
 
 use std::io::{self, BufWriter, Write};
 
 use bytes::Bytes;
 
-use super::compression::{CompressionLevel, Decompressor};
+use super::check::CheckLimits;
+use super::compression::{Compression, CompressionLevel, Decompressor};
 use super::cursor::{read_varint, read_varlong};
 use super::error::BatchError;
 use super::header::{Attributes, BatchHeader, HEADER_LEN};
 use super::placed::CheckedBatch;
 use super::record::{put_varint, put_varlong};
-use super::validate::ValidRecords;
+use super::record_parser::DecompressingSource;
+use super::validate::{ValidRecords, validate_records};
+use super::zstd_context::reusable_output_len;
 use crate::api::error::ErrorCode;
 
 /// A valid batch that cannot be stored as the producer sent it.
@@ -29,7 +32,7 @@ pub struct Conversion {
     pub(super) header: BatchHeader,
     pub(super) records: ValidRecords,
     pub(super) target: CompressionLevel,
-    pub(super) batch_bytes_max: usize,
+    pub(super) limits: CheckLimits,
 }
 
 impl Conversion {
@@ -44,18 +47,20 @@ impl Conversion {
     /// `MESSAGE_TOO_LARGE` if the result exceeds the size limit with which the batch was validated, and
     /// `INVALID_RECORD` if the records can no longer be read.
     pub fn run(self) -> Result<CheckedBatch, BatchError> {
-        let mut output = LimitedWriter { bytes: vec![0; HEADER_LEN], len_max: self.batch_bytes_max };
+        let len_max = self.limits.batch_bytes_max;
+        let mut output = LimitedWriter { bytes: vec![0; HEADER_LEN], len_max, is_exceeded: false };
         let written = self
             .new_records_len()
             .and_then(|len| self.target.compress_stream(len, &mut output, |to| self.write_records(to)));
-        if let Err(error) = written {
-            if error.kind() == io::ErrorKind::InvalidData {
-                return Err(BatchError::invalid("batch does not decompress to the same records twice"));
-            }
+        if output.is_exceeded {
             let codec = self.target.codec.name();
-            let len_max = self.batch_bytes_max;
             let message = format!("batch exceeds the maximum of {len_max} bytes after conversion to {codec}");
             return Err(BatchError::new(ErrorCode::MessageTooLarge, message));
+        }
+        let changed = || BatchError::invalid("batch does not decompress to the same records twice");
+        written.map_err(|_| changed())?;
+        if self.may_decompress_differently() && !self.is_valid_result(&output.bytes[HEADER_LEN..]) {
+            return Err(changed());
         }
         let mut bytes = output.bytes;
         bytes.shrink_to_fit();
@@ -65,6 +70,20 @@ impl Conversion {
         }
         let header = BatchHeader { attributes, ..self.header }.seal(&mut bytes);
         Ok(CheckedBatch::new(Bytes::from(bytes), header, self.records.max_timestamp_ms))
+    }
+
+    fn may_decompress_differently(&self) -> bool {
+        self.header.compression() == Compression::Zstd
+            && reusable_output_len(&self.bytes[HEADER_LEN..]).is_none_or(|len| len < self.records.len)
+    }
+
+    /// Returns whether the converted records are valid, and have the properties that the batch's header will state.
+    fn is_valid_result(&self, converted: &[u8]) -> bool {
+        // Renumbering adds fewer bytes to a record than the smallest one has.
+        let Ok(stream) = Decompressor::new(self.target.codec, converted, 2 * self.records.len) else { return false };
+        validate_records(DecompressingSource::new(stream), &self.header, &self.limits).is_ok_and(|records| {
+            records.has_consecutive_offsets && records.max_timestamp_ms == self.records.max_timestamp_ms
+        })
     }
 
     /// Returns the number of bytes that [`Self::write_records`] writes.
@@ -79,10 +98,13 @@ impl Conversion {
         if self.records.has_consecutive_offsets {
             return copy(&mut self.open()?, self.records.len, output);
         }
+        let mut input = self.open()?;
         let mut buffered = BufWriter::new(output);
-        renumber(&mut self.open()?, self.header.record_count, &mut buffered)?;
-        // Flushing would make the compressor end its block.
-        buffered.into_inner().map(drop).map_err(io::IntoInnerError::into_error)
+        let renumbered = renumber(&mut input, self.header.record_count, &mut buffered);
+        // Flushing would make the compressor end its block, and dropping the buffer would write to it after a failure.
+        let (output, rest) = buffered.into_parts();
+        renumbered?;
+        output.write_all(&rest.expect("the writer has not panicked"))
     }
 
     fn open(&self) -> io::Result<Decompressor<'_>> {
@@ -143,11 +165,13 @@ fn unreadable() -> io::Error {
 struct LimitedWriter {
     bytes: Vec<u8>,
     len_max: usize,
+    is_exceeded: bool,
 }
 
 impl Write for LimitedWriter {
     fn write(&mut self, input: &[u8]) -> io::Result<usize> {
         if self.bytes.len() + input.len() > self.len_max {
+            self.is_exceeded = true;
             // The error has no payload, because `lz4_flex` panics on one of a type that it does not know.
             return Err(io::ErrorKind::FileTooLarge.into());
         }
