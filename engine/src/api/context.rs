@@ -21,13 +21,11 @@ use sakia_security::quota::QuotaManager;
 use sakia_tiered::TieredStorage;
 use sakia_wal::relay::Relay;
 
-use super::client_rates::ClientRates;
-use super::client_traffic::ClientTraffic;
 use super::client_zone::ZoneResolver;
 use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
+use super::metering::ClientMeter;
 use super::metrics::ApiMetrics;
 use super::produce_validation::ValidationResources;
-use super::producer_metrics::ProducerMetrics;
 use crate::quota::ConnectionThrottle;
 use sakia_config::BrokerConfig;
 
@@ -45,9 +43,7 @@ pub struct ApiContext {
     pub(super) relay: Rc<Relay>,
 
     pub(super) metrics: Arc<ApiMetrics>,
-    pub(super) producer_metrics: Rc<ProducerMetrics>,
-    pub(super) traffic: ClientTraffic,
-    pub(super) client_rates: ClientRates,
+    pub(super) meter: ClientMeter,
     pub(super) fetch_sessions: RefCell<FetchSessionCache>,
     pub(super) replica_sessions: RefCell<ReplicaSessionRegistry>,
     pub(super) quotas: Arc<QuotaManager>,
@@ -94,12 +90,10 @@ impl ApiContext {
                 replicas.config.security.authorizer.as_ref(),
                 metrics.authorization_denials.clone(),
             ),
-            producer_metrics: ProducerMetrics::new(metrics.producers.clone(), replicas.id.index()),
             txn_client: TransactionClient::new(replicas.clone()),
             pattern_matching: Offload::default(),
             zones: ZoneResolver::new(replicas.clone()),
-            traffic: ClientTraffic::new(replicas.clone(), &metrics),
-            client_rates: ClientRates::new(metrics.client_rates.clone(), replicas.id.index()),
+            meter: ClientMeter::new(&replicas, &metrics),
             response_memory: ResponseMemory::new(response_bytes, metrics.response_bytes.clone()),
             replicas,
             relay,
@@ -130,8 +124,7 @@ impl ApiContext {
 
     /// Publishes the counts that the handlers have collected since the previous call.
     pub(crate) async fn publish_metrics(&self) {
-        self.traffic.publish().await;
-        self.client_rates.maybe_publish().await;
+        self.meter.publish().await;
     }
 
     pub(crate) fn fetch_session_bytes_in_use(&self) -> usize {

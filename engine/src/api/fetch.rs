@@ -142,11 +142,9 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
             }
             None => {
                 let zone = context.zones.resolve(&state.zone, &request, view.rack_id());
-                context.traffic.fetch.record_request(zone.relation, &request);
-                context.client_rates.track(&state.counts, &request);
+                context.meter.begin_fetch(&state.meter, zone.relation, &request);
                 let response = handle_consumer_fetch(&context, request, &state, &zone, view, limits).await;
-                context.traffic.fetch.record_response(zone.relation, &response);
-                state.counts.record_fetch(&response);
+                context.meter.complete_fetch(&state.meter, zone.relation, &response);
                 response
             }
         }
@@ -282,7 +280,7 @@ async fn handle_consumer_fetch(
     if metadata_zone != ZoneRelation::Unknown {
         relay::remove_leader_hints(context, &mut partitions);
     }
-    context.traffic.record_fetched(zone.relation, request, &partitions);
+    context.meter.attribute_fetch(zone.relation, request, &partitions);
     // Kafka lists the partitions that are unknown or denied last.
     partitions.sort_by_key(|entry| is_rejected_before_read(entry.data.error));
     let session_id =

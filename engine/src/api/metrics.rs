@@ -20,10 +20,8 @@ use sakia_replica::metrics::history::MetricsHistory;
 use sakia_replica::metrics::{purgatory_size, replication_control_bytes_out};
 use sakia_security::quota::QuotaMetrics;
 
-use super::client_rates::ClientRateFamilies;
-use super::client_traffic::TrafficFamilies;
 use super::lag::LagHistory;
-use super::producer_metrics::ProducerFamilies;
+use super::metering::{ClientRateFamilies, ProducerFamilies, TrafficFamilies};
 
 declare_metrics! {
     /// The metrics of the client listener.

@@ -10,9 +10,7 @@ mod alter_configs;
 mod alter_replica_log_dirs;
 mod api_versions;
 mod authorization;
-mod client_rates;
 mod client_software;
-mod client_traffic;
 mod client_zone;
 mod console_envelope;
 mod consumer_groups;
@@ -33,10 +31,10 @@ mod find_coordinator;
 mod forward;
 mod groups;
 mod lag;
-mod limited_producer;
 mod list_config_resources;
 mod list_offsets;
 mod metadata;
+mod metering;
 pub mod metrics;
 mod mirror;
 mod offset_for_leader_epoch;
@@ -45,7 +43,6 @@ mod partition_entries;
 mod placement;
 mod produce;
 mod produce_validation;
-mod producer_metrics;
 mod relay;
 mod repeats;
 mod replica_fetch;
@@ -85,10 +82,9 @@ use tracing::debug;
 use crate::api::metrics::RequestMetrics;
 use crate::quota::ConnectionThrottle;
 use authorization::{decode, serve, try_serve};
-use client_rates::ConnectionCounts;
 use client_zone::ConnectionZone;
 use errors::ErrorCodes;
-use producer_metrics::ProducerConnection;
+use metering::ConnectionMeter;
 use relay::serve_at_leaders;
 
 pub use context::ApiContext;
@@ -207,8 +203,7 @@ impl BrokerApi {
 pub struct ClientConnection {
     replica_session: Rc<ReplicaSessionSlot>,
     throttle: Rc<ConnectionThrottle>,
-    producer: Rc<ProducerConnection>,
-    counts: Rc<ConnectionCounts>,
+    meter: Rc<ConnectionMeter>,
     zone: ConnectionZone,
     relay: Rc<RelayConnection>,
     leader_session: LeaderSession,

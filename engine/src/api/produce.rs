@@ -48,8 +48,8 @@ use smallvec::SmallVec;
 
 use super::authorization::{DeniedTopics, authorize_produce, is_transactional};
 use super::client_zone::ConnectionZone;
-use super::limited_producer::RequestShape;
 use super::metadata::INTERNAL_TOPICS;
+use super::metering::RequestShape;
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::relay::{self, RelayedProduce};
 use super::txn_verification::ProduceVerification;
@@ -238,17 +238,11 @@ pub(super) async fn start(
         Ok(view) => view,
         Err(error) => return ready(close(&request, error)),
     };
-    context.traffic.record_produce(zone, &request, &view).await;
+    let metered = context.meter.begin_produce(&state.meter, zone, &request, &view).await;
     log_trailing_bytes(&request, view.trailing());
-    let connection = &state.producer;
-    let measured = connection.start(view.partition_count(), request.frame.len() - request.body_start);
     let denied = authorize_produce(&context, &request, &view).await;
     let verification = verify(&context, &request, &view, &denied).await;
-    let mut shape = connection.detector.borrow().empty_shape();
-    if shape.needs_direct_replication() {
-        let recommended_batch_bytes = connection.detector.borrow().recommended_batch_bytes();
-        context.traffic.record_direct(&request, &view, recommended_batch_bytes).await;
-    }
+    let mut shape = metered.empty_shape();
     let mut relayed = None;
     if zone == ZoneRelation::Same
         && verification.is_ok()
@@ -262,13 +256,11 @@ pub(super) async fn start(
     let mut pending = PendingProduce::new(&view, shape, relayed, route);
     dispatch_batches(&context, &view, &denied, request.api_version, verification, &mut pending).await;
     recycle(&context, view);
-    context.client_rates.record_produce(&state.counts, &request, pending.shape.records());
     request.release_frame();
     let relay_connection = state.relay.clone();
     Box::pin(async move {
         let response = await_response(&context, &request, &mut pending, &relay_connection, zone).await;
-        context.producer_metrics.complete(measured, pending.shape, pending.path, request.client_id.as_ref());
-        context.traffic.produce.record_response(zone, &response);
+        context.meter.complete_produce(metered, pending.shape, pending.path, &request, &response);
         response
     })
 }

@@ -24,7 +24,7 @@ use sakia_wal::relay::{OutgoingRequest, RelayConnection, RelaySession, RelayedRe
 
 use super::{decode_response, outgoing};
 use crate::api::authorization::DeniedTopics;
-use crate::api::limited_producer::RequestShape;
+use crate::api::metering::RequestShape;
 use crate::api::{ApiContext, find_topic, resolve_partition, resolve_topic};
 
 /// What a Relay request may need in addition to the request in it and the principal of its client.

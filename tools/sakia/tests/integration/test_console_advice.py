@@ -50,6 +50,9 @@ def test_default_java_producer_gets_the_batch_size_that_speeds_it_up(sandbox, cl
     browser.visit("/")
     assert LIMITED in browser.text()
 
+    # The producer may have started in the middle of the period that the gauge describes.
+    first_rate = wait_for_rate(cluster, CLIENT_ID)
+    wait_for("the next period", lambda: wait_for_rate(cluster, CLIENT_ID) != first_rate, 30)
     limited_rate = wait_for_rate(cluster, CLIENT_ID)
     for producer in producers:
         producer.kill()

@@ -1,7 +1,8 @@
 //! Measures the throughput of each client, which is a principal with a client ID on one host.
 //!
 //! A connection counts in plain cells. Every [`PERIOD`], its shard converts the counts of the active connections into
-//! gauges for the busiest clients, and adds up the others as `__other__`.
+//! gauges for the busiest clients, and adds up the others as `__other__`. The gauges of `producers` come from the same
+//! counts.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -11,12 +12,14 @@ use std::time::Duration;
 
 use sakia_io::{Instant, maybe_yield, now};
 use sakia_metrics::{Description, Gauge, OTHER, Unit, declare_metrics, label_value, metric};
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_replica::metrics::to_gauge_value;
-use usize_cast::FromUsize;
+
+use super::micros;
+use super::producers::{ProducerFamilies, ProducerMetrics, ProducerTotals};
 
 /// The period that the gauges describe.
-const PERIOD: Duration = Duration::from_secs(10);
+pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
 /// The maximum number of connections that a shard measures. A further one has to wait until another is idle or closed.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -33,7 +36,7 @@ const fn per_client(name: &'static str) -> Description {
 
 declare_metrics! {
     /// The gauges of one client on one shard.
-    pub(super) struct ClientRateGauges in ClientRateFamilies {
+    pub(in crate::api) struct ClientRateGauges in ClientRateFamilies {
         /// Bytes of produce requests per second in the last 10 seconds, for the 50 busiest clients of each shard. The
         /// others are added up as `__other__`.
         bytes_in: Gauge = per_client("sakia_client_produced_bytes_per_second"),
@@ -45,18 +48,31 @@ declare_metrics! {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Counts {
-    bytes_in: u64,
-    bytes_out: u64,
-    records_in: u64,
+pub(super) struct Counts {
+    /// The size of fetch responses. All other fields concern produce requests.
+    pub(super) bytes_out: u64,
+    pub(super) bytes_in: u64,
+    pub(super) batches: u64,
+    pub(super) records_in: u64,
+    pub(super) in_flight_max: u64,
+    /// The number of requests, and the sum of their latencies.
+    pub(super) requests: u64,
+    pub(super) latency_micros: u64,
+    /// The time for which the producer could not send faster.
+    pub(super) limited_micros: u64,
 }
 
 impl Counts {
-    fn merge(self, other: Self) -> Self {
+    pub(super) fn merge(self, other: Self) -> Self {
         Self {
-            bytes_in: self.bytes_in + other.bytes_in,
             bytes_out: self.bytes_out + other.bytes_out,
+            bytes_in: self.bytes_in + other.bytes_in,
+            batches: self.batches + other.batches,
             records_in: self.records_in + other.records_in,
+            in_flight_max: self.in_flight_max.max(other.in_flight_max),
+            requests: self.requests + other.requests,
+            latency_micros: self.latency_micros + other.latency_micros,
+            limited_micros: self.limited_micros + other.limited_micros,
         }
     }
 
@@ -73,11 +89,7 @@ pub(super) struct ConnectionCounts {
 }
 
 impl ConnectionCounts {
-    pub(super) fn record_fetch(&self, response: &Response) {
-        self.add(Counts { bytes_out: u64::from_usize(response.length()), ..Counts::default() });
-    }
-
-    fn add(&self, added: Counts) {
+    pub(super) fn add(&self, added: Counts) {
         self.counts.update(|counts| counts.merge(added));
     }
 }
@@ -85,6 +97,7 @@ impl ConnectionCounts {
 /// The throughput of one shard's clients.
 pub(super) struct ClientRates {
     families: ClientRateFamilies,
+    producers: ProducerMetrics,
     shard: String,
     /// The connections that have had traffic in this period or the previous one.
     tracked: RefCell<Vec<(Client, Rc<ConnectionCounts>)>>,
@@ -93,21 +106,16 @@ pub(super) struct ClientRates {
 }
 
 impl ClientRates {
-    pub(super) fn new(families: ClientRateFamilies, shard: usize) -> Self {
+    pub(super) fn new(families: ClientRateFamilies, producers: ProducerFamilies, shard: usize) -> Self {
         let period_start = Cell::new(now());
         Self {
             families,
+            producers: ProducerMetrics::new(producers),
             shard: shard.to_string(),
             tracked: RefCell::default(),
             published: RefCell::default(),
             period_start,
         }
-    }
-
-    /// Counts a produce request, which must still have its frame.
-    pub(super) fn record_produce(&self, connection: &Rc<ConnectionCounts>, request: &Request, records_in: u64) {
-        self.track(connection, request);
-        connection.add(Counts { bytes_in: u64::from_usize(request.frame.len()), bytes_out: 0, records_in });
     }
 
     /// Includes a connection in the current period, under the client of `request`.
@@ -122,7 +130,7 @@ impl ClientRates {
     }
 
     #[cold]
-    fn start_tracking(&self, connection: &Rc<ConnectionCounts>, client: impl FnOnce() -> Client) {
+    pub(super) fn start_tracking(&self, connection: &Rc<ConnectionCounts>, client: impl FnOnce() -> Client) {
         let mut tracked = self.tracked.borrow_mut();
         if tracked.len() < CONNECTIONS_MAX {
             connection.is_tracked.set(true);
@@ -139,7 +147,9 @@ impl ClientRates {
             return;
         }
         self.period_start.set(now());
-        let mut clients = Vec::from_iter(self.take_counts().await);
+        let (clients, producers) = self.take_counts(micros(elapsed)).await;
+        self.producers.publish(&self.shard, producers, micros(elapsed));
+        let mut clients = Vec::from_iter(clients);
         clients.sort_unstable_by_key(|(_, counts)| Reverse(counts.bytes()));
         let others = clients.drain(CLIENTS_MAX.min(clients.len())..).map(|(_, counts)| counts).reduce(Counts::merge);
         clients.extend(others.map(|counts| ([OTHER; 3].map(str::to_owned), counts)));
@@ -156,25 +166,30 @@ impl ClientRates {
         }
     }
 
-    /// Returns the counts of each client, and stops tracking the connections that were idle or have closed.
-    async fn take_counts(&self) -> BTreeMap<Client, Counts> {
+    /// Returns the counts of each client, and those of the producers by client ID. Stops tracking the connections that
+    /// were idle or have closed.
+    async fn take_counts(&self, elapsed_micros: u64) -> (BTreeMap<Client, Counts>, BTreeMap<String, ProducerTotals>) {
+        let mut producers = BTreeMap::<String, ProducerTotals>::new();
         let mut clients = BTreeMap::<Client, Counts>::new();
         let tracked = self.tracked.borrow().len();
         for position in (0..tracked).rev() {
             maybe_yield().await;
             let mut tracked = self.tracked.borrow_mut();
-            let (client, connection) = &tracked[position];
+            let (client @ [_, client_id, _], connection) = &tracked[position];
             let counts = connection.counts.take();
             if counts.bytes() > 0 {
                 let total = clients.entry(client.clone()).or_default();
                 *total = total.merge(counts);
+            }
+            if counts.requests > 0 {
+                producers.entry(client_id.clone()).or_default().add_connection(counts, elapsed_micros);
             }
             if counts.bytes() == 0 || Rc::strong_count(connection) == 1 {
                 connection.is_tracked.set(false);
                 tracked.swap_remove(position);
             }
         }
-        clients
+        (clients, producers)
     }
 }
 
@@ -191,7 +206,7 @@ mod tests {
         let world = World::new(1);
         let test = async {
             let registry = Registry::new();
-            let rates = ClientRates::new(ClientRateFamilies::new(&registry), 0);
+            let rates = ClientRates::new(ClientRateFamilies::new(&registry), ProducerFamilies::new(&registry), 0);
             let produce = |client_id: u64| {
                 let connection = Rc::default();
                 rates.start_tracking(&connection, || [String::new(), client_id.to_string(), String::new()]);

@@ -31,8 +31,8 @@ use sakia_replica::pacing::pace;
 use sakia_replica::replica_manager::ReplicaManager;
 use usize_cast::FromUsize;
 
-use super::find_topic;
-use super::metrics::ApiMetrics;
+use crate::api::find_topic;
+use crate::api::metrics::ApiMetrics;
 
 /// The maximum number of pairs of connection and topic whose counts a shard collects between two publications. The
 /// counts of further pairs are added to `__other__`.
@@ -51,7 +51,7 @@ const DIRECT: &str = "direct";
 const ACTIVE_PERIOD: Duration = Duration::from_mins(1);
 
 declare_metrics! {
-    pub(super) struct TrafficFamilies {
+    pub(in crate::api) struct TrafficFamilies {
         /// Bytes of `produce` and consumer `fetch` requests and their responses. The client is in the `same` zone as
         /// this broker, in an `other` one, or its zone is `unknown`, which includes zones without a broker.
         bytes: Counters = metric("sakia_client_bytes_total").labels(&["cause", "zone"]),
@@ -76,7 +76,7 @@ impl TrafficFamilies {
 }
 
 /// The series of one client, topic and cause.
-pub(super) struct CauseSeries {
+pub(in crate::api) struct CauseSeries {
     bytes: Counter,
     active: Gauge,
     active_until: Instant,

@@ -72,7 +72,7 @@ const GRACE_DECAY_DIVISOR: u32 = 16;
 
 /// What the detector needs to know about the batches of one request.
 #[derive(Clone, Copy, Default)]
-pub(super) struct RequestShape {
+pub(in crate::api) struct RequestShape {
     bytes: usize,
     records: u64,
     largest_batch_bytes: usize,
@@ -87,11 +87,11 @@ pub(super) struct RequestShape {
 
 impl RequestShape {
     /// Returns the shape of a request whose producer a relay has judged.
-    pub(super) fn relayed(is_limited: bool) -> Self {
+    pub(in crate::api) fn relayed(is_limited: bool) -> Self {
         Self { limited_partitions: if is_limited { u64::MAX } else { 0 }, ..Self::default() }
     }
 
-    pub(super) fn add_batch(&mut self, key: TopicIdPartition, bytes: usize, records: u32) {
+    pub(in crate::api) fn add_batch(&mut self, key: TopicIdPartition, bytes: usize, records: u32) {
         self.bytes += bytes;
         self.records += u64::from(records);
         if bytes > 2 * self.largest_batch_bytes {
@@ -114,7 +114,7 @@ impl RequestShape {
     }
 
     /// Returns whether the bucket would throttle the producer of this request.
-    pub(super) fn needs_direct_replication(&self) -> bool {
+    pub(in crate::api) fn needs_direct_replication(&self) -> bool {
         self.limited_partitions != 0
     }
 }

@@ -1,0 +1,161 @@
+//! Measures what producers and consumers send and receive.
+//!
+//! A handler reports a request when it begins and when its response is ready. Those two calls feed all of these:
+//!
+//! | Module | Result |
+//! | --- | --- |
+//! | `traffic` | Counters of the bytes by zone, and of those that cross zones by client and topic |
+//! | `rates` | The counts of each connection in a period, and the throughput gauges of the busiest clients |
+//! | `producers` | Gauges from the same counts, which show whether its settings limit a producer |
+//! | `limited_producer` | The decision to replicate a producer's partitions directly |
+
+mod limited_producer;
+mod producers;
+mod rates;
+mod traffic;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{Instant, now};
+use sakia_network::connection::{Request, Response};
+use sakia_protocol::produce_view::ProduceView;
+use sakia_remote::cost::ZoneRelation;
+use sakia_replica::fetch_session::ResponsePartition;
+use sakia_replica::partition::messages::ReplicationPath;
+use sakia_replica::replica_manager::ReplicaManager;
+use usize_cast::FromUsize;
+
+use super::metrics::ApiMetrics;
+use limited_producer::LimitDetector;
+pub(super) use limited_producer::RequestShape;
+pub(super) use producers::ProducerFamilies;
+pub(super) use rates::ClientRateFamilies;
+use rates::{ClientRates, ConnectionCounts, Counts};
+use traffic::ClientTraffic;
+pub(super) use traffic::TrafficFamilies;
+
+/// The measurements of one connection.
+#[derive(Default)]
+pub(super) struct ConnectionMeter {
+    detector: RefCell<LimitDetector>,
+    counts: Rc<ConnectionCounts>,
+}
+
+impl ConnectionMeter {
+    /// Begins to measure a produce request of `bytes` bytes that contains `batches` batches.
+    fn begin_produce(self: &Rc<Self>, zone: ZoneRelation, batches: usize, bytes: usize) -> MeteredProduce {
+        let started_at = now();
+        let mut detector = self.detector.borrow_mut();
+        detector.on_request(started_at.as_duration());
+        let counts = Counts {
+            requests: 1,
+            bytes_in: u64::from_usize(bytes),
+            batches: u64::from_usize(batches),
+            in_flight_max: detector.in_flight().into(),
+            ..Counts::default()
+        };
+        MeteredProduce { connection: self.clone(), zone, started_at, counts }
+    }
+}
+
+/// The record of a produce request in flight. All its counts belong to the period in which it completes.
+pub(super) struct MeteredProduce {
+    connection: Rc<ConnectionMeter>,
+    zone: ZoneRelation,
+    started_at: Instant,
+    counts: Counts,
+}
+
+impl MeteredProduce {
+    /// Returns the shape to which the batches of the request must be added.
+    pub(super) fn empty_shape(&self) -> RequestShape {
+        self.connection.detector.borrow().empty_shape()
+    }
+
+    fn complete(self, shape: RequestShape, path: ReplicationPath) {
+        let completed_at = now();
+        let latency = completed_at - self.started_at;
+        let mut detector = self.connection.detector.borrow_mut();
+        let limited = detector.on_response(shape, path, latency, completed_at.as_duration());
+        self.connection.counts.add(Counts {
+            records_in: shape.records(),
+            latency_micros: micros(latency),
+            limited_micros: micros(limited),
+            ..self.counts
+        });
+    }
+}
+
+/// The measurements of one shard's clients.
+pub(super) struct ClientMeter {
+    traffic: ClientTraffic,
+    rates: ClientRates,
+}
+
+impl ClientMeter {
+    pub(super) fn new(replicas: &Rc<ReplicaManager>, metrics: &ApiMetrics) -> Self {
+        Self {
+            traffic: ClientTraffic::new(replicas.clone(), metrics),
+            rates: ClientRates::new(metrics.client_rates.clone(), metrics.producers.clone(), replicas.id.index()),
+        }
+    }
+
+    /// Counts a produce request, which must still have its frame.
+    pub(super) async fn begin_produce(
+        &self,
+        connection: &Rc<ConnectionMeter>,
+        zone: ZoneRelation,
+        request: &Request,
+        view: &ProduceView,
+    ) -> MeteredProduce {
+        let produce = connection.begin_produce(zone, view.partition_count(), request.frame.len());
+        self.traffic.record_produce(zone, request, view).await;
+        if produce.empty_shape().needs_direct_replication() {
+            let recommended_batch_bytes = connection.detector.borrow().recommended_batch_bytes();
+            self.traffic.record_direct(request, view, recommended_batch_bytes).await;
+        }
+        produce
+    }
+
+    /// Counts the response to a produce request. `path` is the slowest one that the response has waited for.
+    pub(super) fn complete_produce(
+        &self,
+        produce: MeteredProduce,
+        shape: RequestShape,
+        path: ReplicationPath,
+        request: &Request,
+        response: &Response,
+    ) {
+        self.traffic.produce.record_response(produce.zone, response);
+        self.rates.track(&produce.connection.counts, request);
+        produce.complete(shape, path);
+    }
+
+    /// Counts a consumer's fetch request, which must still have its frame.
+    pub(super) fn begin_fetch(&self, connection: &ConnectionMeter, zone: ZoneRelation, request: &Request) {
+        self.traffic.fetch.record_request(zone, request);
+        self.rates.track(&connection.counts, request);
+    }
+
+    /// Attributes the batches of a fetch response to their topics, before the response is encoded.
+    pub(super) fn attribute_fetch(&self, zone: ZoneRelation, request: &Request, partitions: &[ResponsePartition]) {
+        self.traffic.record_fetched(zone, request, partitions);
+    }
+
+    pub(super) fn complete_fetch(&self, connection: &ConnectionMeter, zone: ZoneRelation, response: &Response) {
+        self.traffic.fetch.record_response(zone, response);
+        connection.counts.add(Counts { bytes_out: u64::from_usize(response.length()), ..Counts::default() });
+    }
+
+    /// Publishes what has been counted since the previous call.
+    pub(super) async fn publish(&self) {
+        self.traffic.publish().await;
+        self.rates.maybe_publish().await;
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
