@@ -10,6 +10,7 @@
 //! place, so the records of an earlier use can follow the current ones. `first_live` tells them apart.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sakia_io::BLOCK;
 use sakia_protocol::batch::crc::crc32c;
 use sakia_protocol::binary::{Cursor, DecodeError};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
@@ -91,8 +92,11 @@ impl RecordBuilder {
         buffer.put_slice(entry.batches);
     }
 
-    /// Completes the record and begins the next one.
-    pub(super) fn finish(&mut self, header: RecordHeader) -> Bytes {
+    /// Completes the record and begins the next one. Returns the bytes to write at `position`, and the record's size.
+    ///
+    /// If the record is the first to reach its last block, zeros follow it up to the end of that block, and later records
+    /// overwrite them. To write only a part of an evicted page, the kernel would first read it, which stalls the shard.
+    pub(super) fn finish(&mut self, header: RecordHeader, position: usize) -> (Bytes, usize) {
         self.reserve_header();
         let length = u32::try_from(self.buffer.len() - HEADER_BYTES).expect("a record is smaller than a segment");
         let mut fields = &mut self.buffer[..HEADER_BYTES];
@@ -104,7 +108,11 @@ impl RecordBuilder {
         fields.put_u64(header.first_live);
         let crc = crc32c(&self.buffer[CRC_END..]);
         self.buffer[CRC_START..CRC_END].copy_from_slice(&crc.to_be_bytes());
-        self.buffer.split().freeze()
+        let len = self.buffer.len();
+        if position + len > position.next_multiple_of(BLOCK) {
+            self.buffer.resize((position + len).next_multiple_of(BLOCK) - position, 0);
+        }
+        (self.buffer.split().freeze(), len)
     }
 
     fn reserve_header(&mut self) {
@@ -206,7 +214,8 @@ mod tests {
     fn record(sequence: u64, entries: &[Entry<'_>]) -> Bytes {
         let mut builder = RecordBuilder::default();
         entries.iter().for_each(|entry| builder.add(entry));
-        builder.finish(RecordHeader { journal: JOURNAL, sequence, first_live: 2 })
+        let (bytes, len) = builder.finish(RecordHeader { journal: JOURNAL, sequence, first_live: 2 }, 0);
+        bytes.slice(..len)
     }
 
     fn sequences(file: Vec<u8>) -> Vec<u64> {
@@ -267,5 +276,17 @@ mod tests {
         for name in ["journal.0102030405060708-delete", "journal.1", "journal.a-0", "orders-0"] {
             assert_eq!(JournalId::from_dir_name(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn first_write_to_a_block_covers_all_of_it() {
+        let written_end = |position| {
+            let header = RecordHeader { journal: JOURNAL, sequence: 1, first_live: 1 };
+            let (bytes, len) = RecordBuilder::default().finish(header, position);
+            assert!(len == HEADER_BYTES && bytes[len..].iter().all(|byte| *byte == 0));
+            position + bytes.len()
+        };
+        let positions = [0, 100, BLOCK - HEADER_BYTES, BLOCK - 1, BLOCK];
+        assert_eq!(positions.map(written_end), [BLOCK, 100 + HEADER_BYTES, BLOCK, 2 * BLOCK, 2 * BLOCK]);
     }
 }

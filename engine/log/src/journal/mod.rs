@@ -273,14 +273,15 @@ impl Journal {
         let (file, bytes, position) = {
             let mut files = self.files.borrow_mut();
             let sequence = self.next_sequence.advance();
-            let bytes = record.finish(RecordHeader { journal: self.id, sequence, first_live: files.first_live() });
+            let header = RecordHeader { journal: self.id, sequence, first_live: files.first_live() };
             let current = files.current().expect("the journal has a file");
-            let position = u64::from_usize(current.end);
-            current.end += bytes.len();
-            (current.file.clone(), bytes, position)
+            let position = current.end;
+            let (bytes, len) = record.finish(header, position);
+            current.end += len;
+            self.metrics.journal_bytes.add(u64::from_usize(len));
+            (current.file.clone(), bytes, u64::from_usize(position))
         };
         self.metrics.journal_writes.increment();
-        self.metrics.journal_bytes.add(u64::from_usize(bytes.len()));
         self.retry_while_disk_full(|| file.write_buffered(bytes.clone(), position)).await
     }
 

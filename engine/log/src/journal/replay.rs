@@ -203,7 +203,7 @@ mod tests {
             let journal = JournalId(1);
             fs::create_dir_all(dir).await.unwrap();
             for (first_live, sequence, expected) in [(3, 3, 0), (3, 5, 2), (5, 3, 0), (0, u64::MAX, u64::MAX - 1)] {
-                let record = RecordBuilder::default().finish(RecordHeader { journal, sequence, first_live });
+                let (record, _) = RecordBuilder::default().finish(RecordHeader { journal, sequence, first_live }, 0);
                 fs::replace_file(&dir.join("0"), record.to_vec()).await.unwrap();
                 assert_eq!(read_live_records(dir, journal).await.unwrap().1, expected, "{first_live}..={sequence}");
             }

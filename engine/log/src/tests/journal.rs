@@ -393,7 +393,10 @@ fn corrupt_record(index: usize) -> TestMachine {
     });
     let disk = site.machine.disk();
     let path = journal_files(&site).remove(0);
-    let position = disk.content(&path).unwrap().len() / 5 * index + 20;
+    let content = disk.content(&path).unwrap();
+    // Every record begins with the journal's ID.
+    let record_len = 1 + content[1..].windows(8).position(|id| id == &content[..8]).unwrap();
+    let position = record_len * index + 20;
     disk.corrupt(&path, u64::from_usize(position), &[0xff]).unwrap();
     site
 }
