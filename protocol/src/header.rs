@@ -16,13 +16,16 @@
 
 use std::borrow::Cow;
 
-use bytes::{BufMut, Bytes};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::api::ApiKey;
 use crate::codec::{Encode, Form, Reader, Tagged, WireError, Writer};
 
 /// The size in bytes of the length prefix of a frame.
 pub const LENGTH_BYTES: usize = 4;
+
+/// The initial capacity for an encoded frame. A produce response for a dozen partitions fits without a reallocation.
+const INITIAL_FRAME_BYTES: usize = 512;
 
 /// Kafka defines no tagged field for the request header. The limit bounds the time that it takes to skip unknown ones.
 const HEADER_TAGS_MAX: usize = 1024;
@@ -135,7 +138,7 @@ pub fn encode_response_within<T: Encode>(
 }
 
 fn framed(fill: impl FnOnce(&mut Writer) -> Result<(), WireError>) -> Result<Bytes, WireError> {
-    let mut w = Writer::new();
+    let mut w = Writer::with_buffer(BytesMut::with_capacity(INITIAL_FRAME_BYTES));
     w.i32(0);
     fill(&mut w)?;
     let len = w.len() - LENGTH_BYTES;

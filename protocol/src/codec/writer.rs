@@ -8,6 +8,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{BYTES_PER_ELEMENT, Encode, Form, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
 
+/// The initial capacity for one tagged field and for all of a struct, which few exceed.
+const INITIAL_FIELD_BYTES: usize = 128;
+
 /// An encoder that appends fields to a buffer.
 #[derive(Default, Debug)]
 pub struct Writer {
@@ -230,9 +233,13 @@ impl Tags {
         if self.last.is_some_and(|last| tag <= last) {
             return Err(WireError::TagOrder(tag));
         }
-        let mut field = Writer { form: self.fields.form, ..Writer::new() };
+        let buffer = BytesMut::with_capacity(INITIAL_FIELD_BYTES);
+        let mut field = Writer { buffer, form: self.fields.form, elements_left: None };
         write(&mut field)?;
         let size = u32::try_from(field.len()).map_err(|_| WireError::TooLarge(field.len()))?;
+        if self.count == 0 {
+            self.fields.buffer.reserve(INITIAL_FIELD_BYTES);
+        }
         self.fields.uvarint(tag);
         self.fields.uvarint(size);
         self.fields.raw(&field.buffer);

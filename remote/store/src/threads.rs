@@ -189,9 +189,10 @@ async fn execute<C: Client>(client: C, request: Request, pending: PendingGuard) 
     match request {
         Request::Put(put, sender) => complete(sender, client.put(put).await, pending),
         Request::Get(key, range, sender) => complete(sender, client.get(key, range).await, pending),
-        Request::Delete(keys, sender) => complete(sender, client.delete(keys).await, pending),
+        // The futures of the SDK are large. Boxing keeps them out of the task of every PUT and GET.
+        Request::Delete(keys, sender) => complete(sender, Box::pin(client.delete(keys)).await, pending),
         Request::List(prefix, after, sender) => {
-            let page = client.list(prefix, after.clone()).await;
+            let page = Box::pin(client.list(prefix, after.clone())).await;
             complete(sender, page.and_then(|page| retain_keys_after(page, after.as_ref())), pending);
         }
     }

@@ -23,6 +23,10 @@ pub const TIME_ENTRY_BYTES: usize = 12;
 /// An empty offset index is rebuilt if its segment is larger than this.
 const UNINDEXED_BYTES_MAX: u32 = 64 * 1024;
 
+/// The number of entries at the end of the offset index that are searched first. Readers that keep up need no others,
+/// and a binary search of the whole index would miss the CPU's cache at most of its steps.
+const WARM_ENTRIES: usize = 16;
+
 /// The density and the size limit of the active segment's indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexConfig {
@@ -151,8 +155,10 @@ impl SegmentIndex {
     /// Returns the position from which to scan for `offset`: the start of a batch that ends at or before it, or 0.
     pub fn position_before(&self, offset: Offset) -> u32 {
         let Some(delta) = offset.since(self.base) else { return 0 };
-        let found = self.offsets.partition_point(|entry| i64::from(entry.relative) <= delta.get());
-        found.checked_sub(1).map_or(0, |at| self.offsets[at].position)
+        let is_before = |entry: &OffsetEntry| i64::from(entry.relative) <= delta.get();
+        let warm = &self.offsets[self.offsets.len().saturating_sub(WARM_ENTRIES)..];
+        let entries = if warm.first().is_some_and(is_before) { warm } else { &self.offsets };
+        entries.partition_point(is_before).checked_sub(1).map_or(0, |at| entries[at].position)
     }
 
     /// Returns the first indexed batch position greater than `position`.

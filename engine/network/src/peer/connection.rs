@@ -19,10 +19,10 @@ use super::{ConnectionFailure, IN_FLIGHT_MAX, PeerAddress, PeerConnector, Progre
 use crate::authentication::SASL_CORRELATION_ID;
 use crate::transport::Transport;
 
-/// The initial read size. It doubles whenever a read fills the buffer.
+/// The bounds of the size of a read whose frame is not known yet. It is twice that of the recent reads, so that a
+/// typical response takes one read and fits into its buffer.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
-
-const RECEIVE_BYTES_MAX: usize = 1 << 20;
+const RECEIVE_BYTES_MAX: usize = 128 << 10;
 
 /// The size from which each part of a response restarts the timeouts, so that it can arrive over a slow link.
 const LARGE_RESPONSE_BYTES: usize = 64 << 10;
@@ -231,8 +231,9 @@ impl Shared {
                     return self.connector.log_failure(&self.address, &error.to_string());
                 }
                 Ok(0) | Err(_) => return,
-                Ok(count) if count >= receive_bytes => receive_bytes = (receive_bytes * 2).min(RECEIVE_BYTES_MAX),
-                Ok(_) => receive_bytes = RECEIVE_BYTES_MIN,
+                Ok(count) => {
+                    receive_bytes = (2 * count).max(receive_bytes / 2).clamp(RECEIVE_BYTES_MIN, RECEIVE_BYTES_MAX);
+                }
             }
         }
     }
@@ -277,13 +278,13 @@ impl Shared {
     }
 }
 
-/// Reserves space for the `needed` bytes of the current frame and for a read of `read_bytes`. A partly received frame
-/// of up to 64 MiB is never moved just to make space for the data after it.
+/// Reserves space for the `needed` bytes of the current frame, or for a read of `read_bytes` if its length is not known
+/// yet. A partly received frame of up to 64 MiB is thus moved at most once.
 fn reserve_for_read(buffer: &mut BytesMut, needed: usize, read_bytes: usize) {
     // A server of another protocol seems to announce a gigabyte, so the buffer of a huge frame grows with its data.
     const RESERVED_BYTES_MAX: usize = 64 << 20;
     let needed = needed.min(RESERVED_BYTES_MAX);
-    buffer.reserve(if buffer.len() > read_bytes { needed } else { needed.max(read_bytes) });
+    buffer.reserve(if buffer.len() >= LENGTH_BYTES { needed } else { read_bytes });
 }
 
 #[cfg(test)]

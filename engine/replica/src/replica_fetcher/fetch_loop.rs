@@ -3,6 +3,9 @@
 //! At most two fetches are in flight. One waits at the leader for new records. When a follower writes records in the
 //! meantime, a second fetch reports the new fetch offset immediately, and its arrival completes the first one.
 //!
+//! After a response with few records, the next fetch waits briefly for their write. A follower that keeps up thus
+//! usually needs one fetch per response.
+//!
 //! A lost connection or dropped references start a new session, in which the leader resends everything from the
 //! followers' fetch offsets.
 
@@ -13,8 +16,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Task, TaskPriority, maybe_yield, now, sleep, sleep_until, spawn, timeout, with_jitter};
+use sakia_log::limits::JOURNAL_BYPASS_BYTES;
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::binary::DecodeError;
@@ -53,7 +58,7 @@ const MAX_FETCHES_IN_FLIGHT: usize = 2;
 /// reports all slices of an object.
 const REPORT_LINGER: Duration = Duration::from_micros(60);
 
-/// The longest that reporting is delayed after the first write finishes.
+/// The longest that a fetch waits for the first write of a small response, and then for the other writes.
 const MAX_REPORT_DELAY: Duration = Duration::from_micros(300);
 
 /// The delay before reconnecting, including jitter.
@@ -208,8 +213,15 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
                         if !std::mem::replace(&mut is_established, true) {
                             info!(leader = %fetcher.leader, "established replica fetch session");
                         }
+                        let is_written_soon = has_few_records(&response);
                         if let Err(error) = handle_response(fetcher, &session, response, &connection.peer).await {
                             return SessionEnd::Failed(error);
+                        }
+                        if is_written_soon
+                            && connection.in_flight.is_empty()
+                            && timeout(MAX_REPORT_DELAY, fetcher.state_changed.wait()).await.is_ok()
+                        {
+                            wait_for_further_updates(fetcher).await;
                         }
                     }
                     Err(error) if is_established => return SessionEnd::Failed(error.into()),
@@ -217,16 +229,29 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
                 }
             }
             Either::Right(_) => {
-                let until = now() + MAX_REPORT_DELAY;
-                while fetcher.partitions.borrow().expects_more_updates()
-                    && now() < until
-                    && timeout(REPORT_LINGER, fetcher.state_changed.wait()).await.is_ok()
-                {}
+                wait_for_further_updates(fetcher).await;
                 fetcher.budget.wait_for_capacity().await;
                 send_fetch(fetcher, &mut connection);
             }
         }
     }
+}
+
+/// Returns whether a response has records, but so few that the journal takes them. More records wait for the disk, and
+/// the transfer of the next response should overlap with that.
+fn has_few_records(response: &FetchResponse) -> bool {
+    let entries = response.responses.iter().flat_map(|topic| &topic.partitions);
+    let bytes: usize = entries.filter_map(|entry| entry.records.as_ref()).map(Bytes::len).sum();
+    (1..JOURNAL_BYPASS_BYTES).contains(&bytes)
+}
+
+/// Waits briefly for the updates that are about to follow the first one, so that one fetch reports all of them.
+async fn wait_for_further_updates(fetcher: &Fetcher) {
+    let until = now() + MAX_REPORT_DELAY;
+    while fetcher.partitions.borrow().expects_more_updates()
+        && now() < until
+        && timeout(REPORT_LINGER, fetcher.state_changed.wait()).await.is_ok()
+    {}
 }
 
 /// Waits until the earliest backoff ends or added partitions are due.

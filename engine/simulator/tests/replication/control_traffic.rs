@@ -1,4 +1,4 @@
-//! Measures the replication traffic between brokers other than record bytes, with many active partitions.
+//! Measures the replication traffic between brokers other than record bytes.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -77,4 +77,26 @@ fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
     assert!(records > 10_000_000, "only {records} record bytes were replicated");
     assert_eq!(bytes, 0, "followers should replicate through the remote WAL");
     assert!(control * 50 <= records, "{control} control bytes for {records} record bytes");
+}
+
+#[test]
+fn follower_that_keeps_up_directly_needs_one_fetch_per_request() {
+    let cluster = Cluster::started(52, &ClusterSpec::default());
+    let admin = KafkaClient::new("admin", &cluster.hosts());
+    let creating = async move { admin.create_topic(TOPIC, 12, 2, &[("remote.wal.storage.enable", "false")]).await };
+    cluster.world.block_on(&cluster.client_machine, Duration::from_secs(60), creating).expect("creation timed out");
+    cluster.world.run_for(Duration::from_secs(2));
+    // Each request arrives before the leader would send the new high watermark by itself.
+    let kafka = KafkaClient::new("writer", &cluster.hosts());
+    let writing = write_all(kafka, cluster.brokers[0].id, Duration::from_millis(4));
+    cluster.world.spawn_client(&cluster.client_machine, writing);
+    cluster.world.run_for(Duration::from_secs(1));
+    let requests = |name| cluster.metric("kafka_network_requestmetrics_requests_total", name);
+    let before = ["Produce", "FetchFollower"].map(requests);
+    cluster.world.run_for(Duration::from_secs(1));
+    let produced = requests("Produce") - before[0];
+    let fetches = requests("FetchFollower") - before[1];
+    let followers = u64::try_from(cluster.brokers.len() - 1).unwrap();
+    println!("{fetches} fetches of {followers} followers for {produced} requests");
+    assert!(produced > 200 && fetches * 4 < produced * followers * 5);
 }

@@ -128,7 +128,7 @@ impl RequestSigner {
         headers: &Headers,
         payload: SignableBody<'_>,
     ) -> Result<Request<()>, StoreError> {
-        let endpoint = self.endpoint.get_or_try_init(|| BucketEndpoint::resolve(&self.url)).await?;
+        let endpoint = self.endpoint.get_or_try_init(|| Box::pin(BucketEndpoint::resolve(&self.url))).await?;
         let credentials = if endpoint.needs_session {
             self.session().await?
         } else {
@@ -233,7 +233,8 @@ impl RequestSigner {
 
     async fn create_session(&self) -> Result<Credentials, StoreError> {
         let request = self.sdk.create_session().bucket(&self.url.bucket);
-        let output = request.send().await.map_err(|error| self.classify_sdk_error(&error))?;
+        // Boxing keeps the large future of the SDK out of the state of every request.
+        let output = Box::pin(request.send()).await.map_err(|error| self.classify_sdk_error(&error))?;
         let created = output.credentials.and_then(|credentials| Credentials::try_from(credentials).ok());
         let Some(created) = created else {
             let reason = "the response to CreateSession has no valid credentials".to_owned();
