@@ -4,19 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use sakia_bench::cpu_time::{ProcessTimes, ThreadTimes};
 use sakia_bench::error::BenchError;
-use sakia_bench::schedstat::ThreadTimes;
 use sakia_config::CpuList;
 
 use crate::process::{list_dir, output_of};
 
-/// `USER_HZ`, the unit of the times in `/proc`.
-const TICKS_PER_SECOND: f64 = 100.0;
-
 /// Returns the CPU seconds that a process has used, including its io_uring workers. A missing process has used none.
 pub(crate) fn process_seconds(pid: u32) -> f64 {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    parse_stat(&stat).unwrap_or_default()
+    ProcessTimes::read(pid).unwrap_or_default().own.as_secs_f64()
 }
 
 /// Returns the CPU seconds of those threads of a process whose name starts with one of `prefixes`.
@@ -31,37 +27,6 @@ pub(crate) fn thread_seconds(pid: u32, prefixes: &[&str]) -> f64 {
 /// Returns the CPU seconds of the thread with this directory in `/proc`.
 fn task_seconds(task: &Path) -> f64 {
     ThreadTimes::read(task).unwrap_or_default().running.as_secs_f64()
-}
-
-/// Returns the CPU seconds in a `stat` file. The process's name can contain any character, so fields are counted from
-/// its closing parenthesis: `utime` is the 12th and `stime` the 13th.
-fn parse_stat(stat: &str) -> Option<f64> {
-    let (_, fields) = stat.rsplit_once(')')?;
-    let mut ticks = fields.split_whitespace().skip(11).map(|field| field.parse::<f64>().ok());
-    Some((ticks.next()?? + ticks.next()??) / TICKS_PER_SECOND)
-}
-
-/// The clock ticks of all CPUs, and those among them that the hypervisor gave to other virtual machines.
-#[derive(Clone, Copy)]
-pub(crate) struct StealTicks {
-    stolen: f64,
-    total: f64,
-}
-
-impl StealTicks {
-    pub(crate) fn now() -> Self {
-        Self::parse(&fs::read_to_string("/proc/stat").unwrap_or_default())
-    }
-
-    /// The eighth counter is the steal time. The guest counters that follow are part of the earlier ones.
-    fn parse(stat: &str) -> Self {
-        let ticks: Vec<f64> = stat.split_whitespace().skip(1).take(8).filter_map(|word| word.parse().ok()).collect();
-        Self { stolen: ticks.get(7).copied().unwrap_or_default(), total: ticks.iter().sum() }
-    }
-
-    pub(crate) fn percent_since(self, earlier: Self) -> f64 {
-        (self.stolen - earlier.stolen) / (self.total - earlier.total).max(1.0) * 100.0
-    }
 }
 
 /// The CPUs that this process may use, as lists for `taskset`.
@@ -121,20 +86,6 @@ pub(crate) fn deprioritize_this_thread() -> Result<(), BenchError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn stat_with_parentheses_in_the_name_is_parsed() {
-        let stat = "77 (a) b (c)) S 1 77 77 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 9 0 12345 999424 256";
-        assert_eq!(parse_stat(stat), Some(2.0));
-        assert_eq!(parse_stat("77 (a) S 1"), None);
-    }
-
-    #[test]
-    fn steal_time_is_a_share_of_the_ticks_between_two_readings() {
-        let [before, after] =
-            ["cpu  10 0 5 80 0 0 0 5 9 0\ncpu0 1", "cpu  60 0 15 216 0 0 0 9 30 0\n"].map(StealTicks::parse);
-        assert!((after.percent_since(before) - 2.0).abs() < 1e-9);
-    }
 
     #[test]
     fn load_generator_avoids_the_core_of_the_broker_if_it_can() {

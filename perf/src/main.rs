@@ -11,6 +11,7 @@ mod cluster;
 mod cpu;
 mod metrics;
 mod options;
+mod payload;
 mod process;
 mod results;
 mod runner;
@@ -24,7 +25,7 @@ use sakia_bench::error::BenchError;
 use crate::options::{Options, repository, target_dir};
 use crate::scenarios::{
     attribution, behind, compaction, compare, console, cost, cpu_regression, e2e, failover, fairness, mirror, offsets,
-    reads, retention, security, shards, tier, transactions,
+    reads, retention, security, shards, sustained, tier, transactions,
 };
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
@@ -41,11 +42,13 @@ struct Cli {
 enum Scenario {
     /// Compare the throughput, latency and CPU time of Sakia and a warm Apache Kafka
     Compare(compare::CompareArgs),
+    /// Compare their latency over ten minutes, with three replicas, segment rolls and retention
+    Sustained(sustained::SustainedArgs),
     /// Fail if the CPU time per request has grown since the reference commit
     Cpu(cpu_regression::CpuArgs),
     /// Measure a catch-up from the disk, its effect on producers, and five groups that read the tail
     Reads,
-    /// Compare the CPU time of four shards with one, and the throughput of epoll with io_uring
+    /// Compare the CPU time of 4 and 16 shards with one, and the throughput of epoll with io_uring
     Shards,
     /// Measure the latency that the remote WAL adds to the object store's own latency
     E2e(e2e::E2eArgs),
@@ -91,6 +94,7 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
     process::handle_signals()?;
     let (name, runs) = match scenario {
         Scenario::Compare(args) => ("compare", compare::run(args, options)?),
+        Scenario::Sustained(args) => ("sustained", sustained::run(args, options)?),
         Scenario::Reads => ("reads", reads::run(options)?),
         Scenario::Shards => ("shards", shards::run(options)?),
         Scenario::E2e(args) => ("e2e", e2e::run(args, options)?),
@@ -115,12 +119,17 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
     // Only a complete comparison replaces the results in the repository.
     let default_dir = match scenario {
         Scenario::Compare(args) if args.only.is_empty() && !options.quick => repository().join("perf/results"),
+        Scenario::Sustained(args) if args.is_complete() && !options.quick => {
+            repository().join("perf/results/sustained")
+        }
         _ => target_dir().join("perf").join(name),
     };
     let dir = options.output.clone().unwrap_or(default_dir);
     results::save(&dir, &runs)?;
-    if matches!(scenario, Scenario::Compare(_)) {
-        results::save_headline(&dir, &runs)?;
+    match scenario {
+        Scenario::Compare(_) => results::save_headline(&dir, &runs)?,
+        Scenario::Sustained(_) => results::save_tail_latency(&dir, &runs)?,
+        _ => {}
     }
     println!("saved the results in {}", dir.display());
     Ok(())

@@ -101,6 +101,11 @@ pub(crate) fn save_headline(dir: &Path, runs: &[RunResult]) -> Result<(), BenchE
     write_file(&dir.join("headline.svg"), report::headline_svg(&charted)?)
 }
 
+/// Writes `latency.svg`, a chart of the end-to-end p99.9 over time.
+pub(crate) fn save_tail_latency(dir: &Path, runs: &[RunResult]) -> Result<(), BenchError> {
+    write_file(&dir.join("latency.svg"), report::tail_latency_svg(runs)?)
+}
+
 /// Merges buckets whose latencies differ by at most 2 %, which keeps the files in the repository small.
 fn coarsen(histogram: &[(u64, u64)]) -> Vec<(u64, u64)> {
     let mut merged = Vec::<(u64, u64)>::new();

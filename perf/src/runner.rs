@@ -7,12 +7,13 @@ use std::thread;
 use std::time::Duration;
 
 use sakia_bench::RunOptions;
+use sakia_bench::cpu_time::HostTimes;
 use sakia_bench::error::BenchError;
 use sakia_bench::result::{RunResult, SeriesPoint};
 use sakia_bench::workload::{Acks, ProducerSpec, TopicSpec, Workload};
 
 use crate::cluster::{Cluster, Topic};
-use crate::cpu::{self, StealTicks};
+use crate::cpu;
 use crate::options::{Options, repository};
 use crate::process::{INTERRUPT, check_interrupt};
 use crate::results::median_by;
@@ -59,7 +60,7 @@ pub(crate) fn measure(
     topic: &Topic,
 ) -> Result<RunResult, BenchError> {
     let options = RunOptions { label: label.to_owned(), ..run_options(cluster, workload, topic) };
-    let steal = StealTicks::now();
+    let host = HostTimes::read();
     let mut readings = vec![cluster.broker_cpu_seconds()];
     let result = sakia_bench::run(&options, &mut |_| readings.push(cluster.broker_cpu_seconds()));
     check_interrupt()?;
@@ -71,7 +72,11 @@ pub(crate) fn measure(
     // The load generator counts only the CPUs to which it is pinned.
     run.machine.cpus = run.machine.cpus.max(cpu::online_count());
     describe_topic(&mut run, &topic.spec);
-    let stolen = StealTicks::now().percent_since(steal);
+    if let Some(file) = run.settings.get_mut("payload-file") {
+        // The directory is temporary.
+        *file = file.rsplit('/').next().unwrap_or_default().to_owned();
+    }
+    let stolen = HostTimes::read().steal_since(host) * 100.0;
     if stolen > STEAL_PERCENT_MAX {
         run.warnings.push(format!("The hypervisor took {stolen:.1} % of the CPU time."));
     }
@@ -117,7 +122,7 @@ pub(crate) fn fill(cluster: &mut Cluster, workload: &Workload) -> Result<Topic, 
     Ok(topic)
 }
 
-/// Loads Apache Kafka for at most `limit`, so that its JIT compiler does its work. Two brokers also replicate.
+/// Loads Apache Kafka for at most `limit`, so that its JIT compiler does its work. Several brokers also replicate.
 pub(crate) fn warm_up_jit(kafka: &mut Cluster, limit: Duration, options: &Options) -> Result<(), BenchError> {
     let mut workload = workload("kafka-warm-up", options)?;
     workload.duration = workload.duration.min(limit);

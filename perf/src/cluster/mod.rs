@@ -1,4 +1,4 @@
-//! A Sakia or Apache Kafka cluster on loopback: a controller, one or two brokers and, for Sakia, an optional bucket.
+//! A Sakia or Apache Kafka cluster on loopback: a controller, up to three brokers and, for Sakia, an optional bucket.
 //!
 //! Both products get the same topology and the same configs. Every topic has a replica on every broker.
 
@@ -109,7 +109,7 @@ impl Cluster {
             Product::Kafka => Some(KafkaJars::find_or_download(options.libs())?),
             Product::Sakia => None,
         };
-        let [bucket_port, ports @ ..] = free_ports::<7>()?;
+        let [bucket_port, ports @ ..] = free_ports::<9>()?;
         let dir = TempDir::create_in(&options.data())?;
         let (security_properties, connector) = spec.security.prepare(dir.path())?;
         let mut cluster = Self {

@@ -39,7 +39,7 @@ impl Cluster {
     pub(crate) fn create_topic(&self, partitions: u16, configs: &[(&str, &str)]) -> Result<Topic, BenchError> {
         static CREATED: AtomicU32 = AtomicU32::new(0);
         let name = format!("perf{}", CREATED.fetch_add(1, Ordering::Relaxed));
-        let replicas = u8::try_from(self.brokers.len()).expect("a cluster has one or two brokers");
+        let replicas = u8::try_from(self.brokers.len()).expect("a cluster has few brokers");
         let spec = TopicSpec {
             names: vec![name.clone()],
             count: 1,

@@ -9,28 +9,45 @@ use std::time::Duration;
 use clap::Args;
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
-use sakia_bench::workload::Workload;
+use sakia_bench::workload::{Compression, Payload, Workload};
 
-use crate::cluster::{Cluster, ClusterSpec, Product, REMOTE_WAL, Topic};
+use crate::cluster::{ClientSecurity, Cluster, ClusterSpec, Product, REMOTE_WAL, Topic};
 use crate::cpu::{CpuSets, pin_this_process};
 use crate::options::Options;
+use crate::payload::json_events;
+use crate::process::write_file;
 use crate::results::{mb_per_cpu_second, mb_per_second, median_by, p99_ms, print_run};
 use crate::runner::{fill, measure, take_turns, warm_up_jit, workload};
 
-/// The name of each workload file, and its title in the results.
-const WORKLOADS: [(&str, &str); 8] = [
-    ("large-batches", "1 MB batches"),
-    ("default-batches", "16 KB batches"),
-    ("many-partitions", "1 KB batches, 1000 partitions"),
-    ("tiny-requests", "100-byte requests"),
-    ("catch-up", "Catch-up reads"),
-    ("latency", "Latency at 20 MB per second"),
-    ("replicated-large", "Replicated, 1 MB batches"),
-    ("replicated-default", "Replicated, 16 KB batches"),
+/// The clusters on which a workload runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setup {
+    /// One broker with a CPU of its own.
+    Single,
+    SingleWithTls,
+    /// Two brokers that share the CPUs with everything else.
+    Replicated,
+}
+
+/// The name of each workload file, its title in the results, and its clusters.
+const WORKLOADS: [(&str, &str, Setup); 11] = [
+    ("large-batches", "1 MB batches", Setup::Single),
+    ("default-batches", "16 KB batches", Setup::Single),
+    ("json-lz4", "JSON events, LZ4", Setup::Single),
+    ("json-zstd", "JSON events, zstd", Setup::Single),
+    ("many-partitions", "1 KB batches, 1000 partitions", Setup::Single),
+    ("tiny-requests", "100-byte requests", Setup::Single),
+    ("catch-up", "Catch-up reads", Setup::Single),
+    ("latency", "Latency at 20 MB per second", Setup::Single),
+    ("tls", "TLS, 16 KB batches", Setup::SingleWithTls),
+    ("replicated-large", "Replicated, 1 MB batches", Setup::Replicated),
+    ("replicated-default", "Replicated, 16 KB batches", Setup::Replicated),
 ];
 
 /// A topic with this many partitions takes so long to create that all turns of a system share it.
 const SHARED_TOPIC_PARTITIONS: u32 = 1000;
+/// The minute of load does not include Kafka's code for compressed batches, so they get more unmeasured turns.
+const COMPRESSED_WARM_UP_TURNS: u8 = 6;
 /// A result gets a warning if its highest turn exceeds its lowest by more than this factor.
 const SPREAD_MAX: f64 = 1.5;
 
@@ -38,7 +55,7 @@ const SPREAD_MAX: f64 = 1.5;
 #[derive(Args)]
 pub(crate) struct CompareArgs {
     /// Run only these workloads
-    #[arg(long, value_delimiter = ',', value_name = "WORKLOAD,...", value_parser = WORKLOADS.map(|(name, _)| name))]
+    #[arg(long, value_delimiter = ',', value_name = "WORKLOAD,...", value_parser = WORKLOADS.map(|(name, ..)| name))]
     pub(crate) only: Vec<String>,
     /// Number of measured turns per workload and system
     #[arg(long, default_value_t = 3, conflicts_with = "quick", value_parser = clap::value_parser!(u8).range(1..))]
@@ -68,27 +85,22 @@ const SAKIA_REMOTE_WAL: System = System { name: "Sakia, remote WAL", cluster: 1,
 
 pub(crate) fn run(args: &CompareArgs, options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let cpus = CpuSets::detect()?;
-    let mut single = Vec::new();
-    let mut replicated = Vec::new();
-    for (name, title) in WORKLOADS {
-        if !args.only.is_empty() && !args.only.iter().any(|only| only == name) {
-            continue;
-        }
-        let mut load = workload(name, options)?;
-        if load.producer.is_some() {
-            load.duration = Duration::from_secs(options.full_or_quick(args.seconds, 1));
-        }
-        let cases = if load.topics.replication_factor > Some(1) { &mut replicated } else { &mut single };
-        cases.push((title, load));
-    }
+    let selected =
+        WORKLOADS.iter().filter(|(name, ..)| args.only.is_empty() || args.only.iter().any(|only| only == name));
+    let selected: Vec<_> = selected.collect();
     let mut runs = Vec::new();
-    for (cases, pinning) in [(single, Some(cpus.clone())), (replicated, None)] {
-        if cases.is_empty() {
-            continue;
-        }
-        pin_this_process(if pinning.is_some() { &cpus.others } else { &cpus.all })?;
-        let mut comparison = Comparison::start(options, pinning)?;
-        for (title, load) in cases {
+    for cases in selected.chunk_by(|one, next| one.2 == next.2) {
+        let mut comparison = Comparison::start(options, cases[0].2, &cpus)?;
+        for (name, title, _) in cases {
+            let mut load = workload(name, options)?;
+            if let Some(producer) = &mut load.producer {
+                load.duration = Duration::from_secs(options.full_or_quick(args.seconds, 1));
+                if producer.compression != Compression::None {
+                    let file = comparison.clusters[0].dir().join("events.json");
+                    write_file(&file, json_events())?;
+                    producer.payload = Payload::File(file);
+                }
+            }
             runs.extend(comparison.run(title, &load, options.full_or_quick(args.turns, 1), options)?);
         }
     }
@@ -102,18 +114,24 @@ struct Comparison {
 }
 
 impl Comparison {
-    /// Starts one pinned broker of each product, or two brokers without `pinning`, and warms Kafka up.
-    fn start(options: &Options, pinning: Option<CpuSets>) -> Result<Self, BenchError> {
-        let (kafka, sakia, systems) = if let Some(cpus) = &pinning {
-            println!("starting one broker of each product on CPU {}", cpus.broker);
-            let spec =
-                |product| ClusterSpec { pinning: pinning.clone(), ..ClusterSpec::without_bucket(product, 1, &[]) };
-            (spec(Product::Kafka), spec(Product::Sakia), &[KAFKA, SAKIA][..])
-        } else {
+    /// Starts both clusters, pins the load generator accordingly, and warms Kafka up.
+    fn start(options: &Options, setup: Setup, cpus: &CpuSets) -> Result<Self, BenchError> {
+        let (kafka, sakia, systems) = if setup == Setup::Replicated {
             println!("starting two brokers of each product");
+            pin_this_process(&cpus.all)?;
             // The bucket keeps its objects in memory.
             let sakia = ClusterSpec::sakia(&["remote.wal.retention.ms=10000"]);
             (ClusterSpec::without_bucket(Product::Kafka, 2, &[]), sakia, &[KAFKA, SAKIA, SAKIA_REMOTE_WAL][..])
+        } else {
+            println!("starting one broker of each product on CPU {}", cpus.broker);
+            pin_this_process(&cpus.others)?;
+            let security = if setup == Setup::SingleWithTls { ClientSecurity::Tls } else { ClientSecurity::Plaintext };
+            let spec = |product| ClusterSpec {
+                pinning: Some(cpus.clone()),
+                security,
+                ..ClusterSpec::without_bucket(product, 1, &[])
+            };
+            (spec(Product::Kafka), spec(Product::Sakia), &[KAFKA, SAKIA][..])
         };
         // Sakia starts first, so that a problem with it shows at once.
         let sakia = Cluster::start(&sakia, options)?;
@@ -141,7 +159,11 @@ impl Comparison {
                 shared_topics.push(cluster.create_topic_for(load, system.topic_configs)?);
             }
         }
-        self.run_turn(title, load, &KAFKA, shared_topics.first())?;
+        let is_compressed = load.producer.as_ref().is_some_and(|producer| producer.compression != Compression::None);
+        let warm_up_turns = if is_compressed { options.full_or_quick(COMPRESSED_WARM_UP_TURNS, 1) } else { 1 };
+        for _ in 0..warm_up_turns {
+            self.run_turn(title, load, &KAFKA, shared_topics.first())?;
+        }
         let turn = |index: usize| self.run_turn(title, load, &systems[index], shared_topics.get(index));
         let turns = take_turns(turns, systems.len(), turn)?;
         for (system, topic) in systems.iter().zip(&shared_topics) {

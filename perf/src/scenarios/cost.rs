@@ -3,8 +3,6 @@
 //! A producer sends uncompressed text to one leader, which has one follower in another zone. The brokers price their
 //! requests and bytes, and `sakia cost model` adds the instance and its disk.
 
-use std::fmt::Write;
-
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
 use sakia_bench::workload::Payload;
@@ -12,6 +10,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, ClusterSpec, sakia_command};
 use crate::options::Options;
+use crate::payload::service_logs;
 use crate::process::{output_of, write_file};
 use crate::results::Target::{AtLeast, AtMost};
 use crate::results::{mb_per_second, print_run};
@@ -23,8 +22,6 @@ const RATE_MB: u32 = 30;
 const MONTHLY_GB: u32 = RATE_MB * 720 * 3600 / 1000;
 /// Each codec with its target in dollars per month.
 const CODECS: [(&str, f64); 3] = [("none", 1250.0), ("lz4", 1250.0), ("zstd", 1000.0)];
-const RECORD_BYTES: usize = 2_000;
-const RECORDS_IN_FILE: usize = 5_000;
 
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let machine = machine_dollars(options)?;
@@ -62,27 +59,4 @@ fn machine_dollars(options: &Options) -> Result<f64, BenchError> {
             .ok_or_else(|| BenchError::new(format!("the output of sakia cost model has no {name} cost: {output}")))
     };
     Ok(dollars("instance")? + dollars("disk")?)
-}
-
-/// Returns one record per line. The records resemble JSON service logs, with a small vocabulary and many numbers.
-fn service_logs() -> String {
-    const EVENTS: [&str; 8] =
-        ["accepted", "rejected", "checkout", "payment", "inventory", "timeout", "retried", "delivered"];
-    let mut rng = fastrand::Rng::with_seed(1176);
-    let mut text = String::new();
-    for _ in 0..RECORDS_IN_FILE {
-        let end = text.len() + RECORD_BYTES;
-        while text.len() < end {
-            let [hour, minute, second, milli, service, order, elapsed, event] =
-                [24, 60, 60, 1000, 20, 100_000_000, 900, EVENTS.len()].map(|bound| rng.usize(..bound));
-            let time = format!("2026-01-01T{hour:02}:{minute:02}:{second:02}.{milli:03}Z");
-            let event = EVENTS[event];
-            // Writing to a string cannot fail.
-            let _ = write!(text, r#"{{"time":"{time}","level":"INFO","service":"orders-{service}","#);
-            let _ = write!(text, r#""event":"{event}","order":{order},"ms":{elapsed}}} "#);
-        }
-        text.truncate(end);
-        text.push('\n');
-    }
-    text
 }

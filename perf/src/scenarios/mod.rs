@@ -16,5 +16,6 @@ pub(crate) mod reads;
 pub(crate) mod retention;
 pub(crate) mod security;
 pub(crate) mod shards;
+pub(crate) mod sustained;
 pub(crate) mod tier;
 pub(crate) mod transactions;

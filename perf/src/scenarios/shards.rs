@@ -1,7 +1,7 @@
-//! The `shards` scenario: measures what four shards cost in CPU time compared to one, and what the epoll driver costs
-//! in throughput compared to io_uring.
+//! The `shards` scenario: measures what 4 and 16 shards cost in CPU time compared to one, and what the epoll driver
+//! costs in throughput compared to io_uring.
 //!
-//! Each comparison has two brokers that differ in one config and take turns. The median turn of each counts.
+//! Each comparison has brokers that differ in one config and take turns. The median turn of each counts.
 
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
@@ -21,19 +21,20 @@ const DRIVER_WORKLOADS: &[(&str, &str)] =
 
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let mut runs = Vec::new();
-    let mut brokers = BrokerPair::start(["shards=1", "shards=4"], None, options)?;
+    let mut brokers = Brokers::start(["shards=1", "shards=4", "shards=16"], None, options)?;
     for &(name, title) in SHARD_WORKLOADS {
-        let [one, four] = brokers.measure(name, title, mb_per_cpu_second, options)?;
-        let increase = mb_per_cpu_second(&one) / mb_per_cpu_second(&four) - 1.0;
-        AtMost(15.0).print("increase of the CPU time per MB with four shards", increase * 100.0, "%");
-        runs.extend([one, four]);
+        let [one, four, sixteen] = brokers.measure(name, title, mb_per_cpu_second, options)?;
+        let increase_percent = |run| (mb_per_cpu_second(&one) / mb_per_cpu_second(run) - 1.0) * 100.0;
+        AtMost(15.0).print("increase of the CPU time per MB with four shards", increase_percent(&four), "%");
+        println!("    16 shards need {:.0} % more than one", increase_percent(&sixteen));
+        runs.extend([one, four, sixteen]);
     }
     drop(brokers);
 
     // As in `compare`, the broker has one CPU.
     let cpus = CpuSets::detect()?;
     pin_this_process(&cpus.others)?;
-    let mut brokers = BrokerPair::start(["io.driver=io_uring", "io.driver=epoll"], Some(&cpus), options)?;
+    let mut brokers = Brokers::start(["io.driver=io_uring", "io.driver=epoll"], Some(&cpus), options)?;
     for &(name, title) in DRIVER_WORKLOADS {
         let [io_uring, epoll] = brokers.measure(name, title, mb_per_second, options)?;
         println!("    epoll has {:.2} times the throughput", mb_per_second(&epoll) / mb_per_second(&io_uring));
@@ -42,19 +43,19 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     Ok(runs)
 }
 
-/// Two clusters of one broker, each with its own config. One is idle while the other is measured.
-struct BrokerPair {
-    configs: [&'static str; 2],
-    clusters: [Cluster; 2],
+/// Clusters of one broker, each with its own config. The others are idle while one is measured.
+struct Brokers<const N: usize> {
+    configs: [&'static str; N],
+    clusters: Vec<Cluster>,
 }
 
-impl BrokerPair {
-    fn start(configs: [&'static str; 2], pinning: Option<&CpuSets>, options: &Options) -> Result<Self, BenchError> {
+impl<const N: usize> Brokers<N> {
+    fn start(configs: [&'static str; N], pinning: Option<&CpuSets>, options: &Options) -> Result<Self, BenchError> {
         let start = |config| {
             let spec = ClusterSpec::without_bucket(Product::Sakia, 1, &[config]);
             Cluster::start(&ClusterSpec { pinning: pinning.cloned(), ..spec }, options)
         };
-        Ok(Self { configs, clusters: [start(configs[0])?, start(configs[1])?] })
+        Ok(Self { configs, clusters: configs.into_iter().map(start).collect::<Result<_, _>>()? })
     }
 
     /// Runs a workload file, and prints and returns the median turn of each broker by `figure`.
@@ -64,7 +65,7 @@ impl BrokerPair {
         title: &str,
         figure: fn(&RunResult) -> f64,
         options: &Options,
-    ) -> Result<[RunResult; 2], BenchError> {
+    ) -> Result<[RunResult; N], BenchError> {
         let load = workload(name, options)?;
         let turns = take_turns(options.full_or_quick(3, 1), self.clusters.len(), |index| {
             let topic = self.clusters[index].create_topic_for(&load, &[])?;
@@ -76,6 +77,6 @@ impl BrokerPair {
         })?;
         let medians: Vec<RunResult> = turns.into_iter().map(|turns| median_by(turns, figure)).collect();
         medians.iter().for_each(print_run);
-        Ok(medians.try_into().expect("there are two brokers"))
+        Ok(medians.try_into().expect("each broker has a median"))
     }
 }

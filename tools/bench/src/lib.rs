@@ -9,6 +9,7 @@
 //! - `direct` reads topics from the bucket instead of the brokers.
 
 pub mod cli;
+pub mod cpu_time;
 mod direct;
 pub mod error;
 pub mod executor;
@@ -18,7 +19,6 @@ pub mod ports;
 pub mod report;
 pub mod result;
 mod runner;
-pub mod schedstat;
 mod settings;
 pub mod sweep;
 mod units;

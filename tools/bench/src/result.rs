@@ -120,6 +120,7 @@ pub struct IntervalSummary {
     pub bytes_per_second: f64,
     pub p50_us: Option<u64>,
     pub p99_us: Option<u64>,
+    pub p999_us: Option<u64>,
     pub max_us: Option<u64>,
 }
 

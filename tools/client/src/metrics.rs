@@ -12,6 +12,9 @@ use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, Describ
 
 use crate::{BrokerAddress, Client, ClientError, Connector, check};
 
+/// The gauge that changes when a broker restarts, and its counters start again from zero.
+pub const START_TIME: &str = "process_start_time_seconds";
+
 /// How long [`collect`] waits for a connection to a broker, and for each of its responses.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
 

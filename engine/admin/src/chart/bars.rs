@@ -3,7 +3,10 @@
 use plotters::prelude::*;
 
 use super::axis::interpolate;
-use super::{BACKGROUND, CHART_WIDTH, Canvas, DrawResult, MUTED, PALETTE, TEXT, draw_svg, style_sheet, text_style};
+use super::{
+    CHART_WIDTH, Canvas, DOCUMENT_MARGIN, DOCUMENT_WIDTH, DrawResult, MUTED, PALETTE, TEXT, draw_document, draw_svg,
+    text_style,
+};
 use crate::format::{self, clip_middle};
 
 const ROW_HEIGHT: i32 = 20;
@@ -13,10 +16,6 @@ const GROUP_GAP: i32 = 10;
 const CHAR_WIDTH: usize = 7;
 const NAME_CHARS_MAX: usize = 24;
 const TITLE_CHARS_MAX: usize = 52;
-
-/// The margin of a standalone document, the space between its columns, and the height of its heading.
-const DOCUMENT_MARGIN: i32 = 20;
-const DOCUMENT_HEADING_HEIGHT: i32 = 68;
 
 pub struct BarChart {
     pub unit: &'static str,
@@ -45,24 +44,14 @@ impl BarChart {
 
     /// Returns an `svg` element for a page, with the groups below each other.
     pub fn to_svg(&self) -> String {
-        draw_svg(CHART_WIDTH, self.height(1), |canvas| self.draw(canvas, (0, 0), 1, CHART_WIDTH))
+        draw_svg(CHART_WIDTH, self.height(1), |canvas| self.draw(canvas, 1, CHART_WIDTH))
     }
 
-    /// Returns a standalone SVG document with a heading. It has its own background, because the theme of the page that
-    /// embeds it may differ from the theme that the browser reports to it.
+    /// Returns a standalone SVG document with a heading.
     pub fn to_document(&self, title: &str, subtitle: &str) -> String {
-        let width = 2 * CHART_WIDTH + 3 * DOCUMENT_MARGIN;
         let (columns, column_width) =
-            if self.has_scale_per_group() { (2, CHART_WIDTH) } else { (1, width - 2 * DOCUMENT_MARGIN) };
-        let height = DOCUMENT_HEADING_HEIGHT + self.height(columns) + DOCUMENT_MARGIN;
-        let svg = draw_svg(width, height, |canvas| {
-            canvas.draw(&Rectangle::new([(0, 0), (width, height)], BACKGROUND.filled()))?;
-            canvas.draw_text(title, &text_style(16.0, FontStyle::Bold, TEXT), (DOCUMENT_MARGIN, 26))?;
-            canvas.draw_text(subtitle, &text_style(12.0, FontStyle::Normal, MUTED), (DOCUMENT_MARGIN, 47))?;
-            self.draw(canvas, (DOCUMENT_MARGIN, DOCUMENT_HEADING_HEIGHT), columns, column_width)
-        });
-        // The first `>` ends the start tag of the root element.
-        svg.replacen('>', &format!(">\n<style>\n{}</style>", style_sheet()), 1)
+            if self.has_scale_per_group() { (2, CHART_WIDTH) } else { (1, DOCUMENT_WIDTH - 2 * DOCUMENT_MARGIN) };
+        draw_document(title, subtitle, self.height(columns), |canvas| self.draw(canvas, columns, column_width))
     }
 
     fn bars(&self) -> impl Iterator<Item = &Bar> {
@@ -77,11 +66,11 @@ impl BarChart {
         (self.groups.chunks(columns).map(row_height).sum::<i32>() - GROUP_GAP).max(0)
     }
 
-    fn draw(&self, canvas: &Canvas<'_>, origin: (i32, i32), columns: usize, column_width: i32) -> DrawResult {
-        let mut top = origin.1;
+    fn draw(&self, canvas: &Canvas<'_>, columns: usize, column_width: i32) -> DrawResult {
+        let mut top = 0;
         for row in self.groups.chunks(columns) {
             for (column, group) in (0..).zip(row) {
-                let left = origin.0 + column * (column_width + DOCUMENT_MARGIN);
+                let left = column * (column_width + DOCUMENT_MARGIN);
                 self.draw_group(canvas, group, left, top, column_width)?;
             }
             top += row_height(row);

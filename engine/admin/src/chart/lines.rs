@@ -4,9 +4,14 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::axis::{Axis, Scale};
-use super::{BACKGROUND, CHART_WIDTH, Canvas, DrawResult, GRID, MUTED, PALETTE, draw_svg, text_style};
+use super::{
+    BACKGROUND, CHART_WIDTH, Canvas, DrawResult, GRID, MUTED, PALETTE, TEXT, draw_document, draw_svg, text_style,
+};
 
 const HEIGHT: i32 = 250;
+/// The size of an entry in the legend of a standalone document.
+const LEGEND_HEIGHT: i32 = 24;
+const LEGEND_WIDTH: i32 = 200;
 /// A line with more points is reduced to about this many, which is two per pixel.
 const POINTS_MAX: usize = 700;
 
@@ -53,6 +58,20 @@ impl LineChart {
         self.points().next().map(|_| draw_svg(CHART_WIDTH, HEIGHT, |canvas| self.draw(canvas)))
     }
 
+    /// Returns a standalone SVG document with a heading, and with a legend of up to four names with their colors.
+    /// Returns `None` if the chart has no points.
+    pub fn to_document(&self, title: &str, subtitle: &str, legend: &[(&str, usize)]) -> Option<String> {
+        self.points().next()?;
+        Some(draw_document(title, subtitle, LEGEND_HEIGHT + HEIGHT, |canvas| {
+            for (column, &(name, color)) in (0..).zip(legend) {
+                let left = column * LEGEND_WIDTH;
+                canvas.draw(&Rectangle::new([(left, 2), (left + 12, 14)], PALETTE[color].filled()))?;
+                canvas.draw_text(name, &text_style(12.0, FontStyle::Normal, TEXT), (left + 18, 8))?;
+            }
+            self.draw(&canvas.margin(LEGEND_HEIGHT, 0, 0, 0))
+        }))
+    }
+
     fn points(&self) -> impl Iterator<Item = Point> {
         let on_lines = self.lines.iter().flat_map(|line| &line.points).filter_map(finite);
         on_lines.chain(self.markers.iter().filter_map(|marker| finite(&(marker.point.0, Some(marker.point.1)))))
@@ -82,12 +101,14 @@ impl LineChart {
             .draw()?;
 
         let plot = chart.plotting_area();
+        let origin = canvas.get_base_pixel();
         for band in self.bands.iter().filter(|band| band.end > x.range().start && band.start < x.range().end) {
             let (left, top) = plot.map_coordinate(&(band.start, y.range().end));
             let (right, bottom) = plot.map_coordinate(&(band.end, y.range().start));
             let color = band.color.map_or(MUTED.mix(0.12), |color| PALETTE[color].mix(0.25));
             // A short band stays visible.
-            canvas.draw(&Rectangle::new([(left, top), (right.max(left + 2), bottom)], color.filled()))?;
+            let corners = [(left, top), (right.max(left + 2), bottom)].map(|(x, y)| (x - origin.0, y - origin.1));
+            canvas.draw(&Rectangle::new(corners, color.filled()))?;
         }
         for line in &self.lines {
             let color = PALETTE[line.color];

@@ -50,6 +50,11 @@ const DARK_THEME: [(RGBColor, RGBColor); 4] = [
 /// The width of a chart on the page, in pixels.
 const CHART_WIDTH: i32 = 400;
 
+/// The margin of a standalone document and the space between its columns, its width, and the height of its heading.
+const DOCUMENT_MARGIN: i32 = 20;
+const DOCUMENT_WIDTH: i32 = 2 * CHART_WIDTH + 3 * DOCUMENT_MARGIN;
+const DOCUMENT_HEADING_HEIGHT: i32 = 68;
+
 type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type DrawResult = Result<(), DrawingAreaErrorKind<io::Error>>;
 
@@ -80,6 +85,25 @@ fn draw_svg(width: i32, height: i32, draw: impl FnOnce(&Canvas<'_>) -> DrawResul
     draw(&canvas).and_then(|()| canvas.present()).expect("drawing into a string cannot fail");
     drop(canvas);
     svg
+}
+
+/// Returns a standalone SVG document with a heading, below which `draw` may use `body_height` pixels. It has its own
+/// background, because the theme of the page that embeds it may differ from the theme that the browser reports to it.
+fn draw_document(
+    title: &str,
+    subtitle: &str,
+    body_height: i32,
+    draw: impl FnOnce(&Canvas<'_>) -> DrawResult,
+) -> String {
+    let height = DOCUMENT_HEADING_HEIGHT + body_height + DOCUMENT_MARGIN;
+    let svg = draw_svg(DOCUMENT_WIDTH, height, |canvas| {
+        canvas.draw(&Rectangle::new([(0, 0), (DOCUMENT_WIDTH, height)], BACKGROUND.filled()))?;
+        canvas.draw_text(title, &text_style(16.0, FontStyle::Bold, TEXT), (DOCUMENT_MARGIN, 26))?;
+        canvas.draw_text(subtitle, &text_style(12.0, FontStyle::Normal, MUTED), (DOCUMENT_MARGIN, 47))?;
+        draw(&canvas.margin(DOCUMENT_HEADING_HEIGHT, DOCUMENT_MARGIN, DOCUMENT_MARGIN, DOCUMENT_MARGIN))
+    });
+    // The first `>` ends the start tag of the root element.
+    svg.replacen('>', &format!(">\n<style>\n{}</style>", style_sheet()), 1)
 }
 
 /// Returns a style for left-aligned text that is centered vertically.

@@ -118,13 +118,18 @@ impl Phase {
 }
 
 /// What the producers of a running load are to do.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(super) enum Pace {
     /// Send at this total rate in bytes per second, or as fast as the cluster accepts.
     Sending(Option<u64>),
     /// Finish the batches that have been sent, and then call [`Control::report_drained`].
-    #[default]
     Draining,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self::Sending(None)
+    }
 }
 
 /// The state that controls the clients, and their status. Tasks poll it, so that no thread wakes another's executor.

@@ -38,9 +38,9 @@ use self::verify::Verifier;
 use self::watchdog::Watchdog;
 use self::worker::WorkerState;
 pub use self::worker::check_io_uring;
+use crate::cpu_time::ThreadTimes;
 use crate::error::BenchError;
 use crate::result::{Pause, Verification};
-use crate::schedstat::ThreadTimes;
 use crate::workload::{StartOffset, Workload};
 
 /// How long the clients may take to connect. A consumer group first has to rebalance.

@@ -21,8 +21,8 @@ use super::context::{LoadContext, Phase};
 use super::stats::ThreadStats;
 use super::watchdog::Heartbeat;
 use super::{cluster, lock, produce};
+use crate::cpu_time::ThreadTimes;
 use crate::error::BenchError;
-use crate::schedstat::ThreadTimes;
 
 /// glommio locks this much memory three times for disk I/O, which the load generator does not use.
 const IO_MEMORY_BYTES: usize = 64 << 10;

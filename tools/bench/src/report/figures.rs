@@ -68,6 +68,15 @@ pub(super) fn headline(groups: &[Group<'_>]) -> String {
     chart.to_document(measures::THROUGHPUT.name, &subtitle)
 }
 
+/// Returns the standalone chart of the end-to-end p99.9 of a workload's runs over time, if they have consumers.
+pub(super) fn tail_latency(group: &Group<'_>) -> Option<String> {
+    let [_, consumed] = &STREAMS;
+    let legend: Vec<_> = group.runs.iter().map(|run| (run.system.as_str(), run.color)).collect();
+    let title = format!("{} at p99.9", consumed.latency_title);
+    let subtitle = format!("{}. One point per second. Lower is better.", group.workload);
+    tail_latency_chart(&group.runs, consumed).to_document(&title, &subtitle, &legend)
+}
+
 /// Returns the charts that compare all runs.
 pub(super) fn overview(groups: &[Group<'_>]) -> Vec<Figure> {
     let mut figures = Vec::new();
@@ -95,6 +104,9 @@ pub(super) fn workload(runs: &[Run<'_>]) -> Vec<Figure> {
         latency.lines = time_lines(runs, true, |point| (stream.interval)(point)?.p50_us.map(millis));
         latency.lines.extend(time_lines(runs, false, |point| (stream.interval)(point)?.p99_us.map(millis)));
         figures.extend(figure(stream.latency_title, "Thick lines are p99, and thin lines are p50.", &latency));
+
+        let title = format!("{} at p99.9", stream.latency_title);
+        figures.extend(figure(&title, "One point per interval.", &tail_latency_chart(runs, stream)));
 
         let title = format!("{} by percentile", stream.latency_title);
         figures.extend(figure(&title, "All records of the measurement.", &percentile_chart(runs, stream)));
@@ -165,6 +177,12 @@ fn time_lines(runs: &[Run<'_>], is_thin: bool, value: impl Fn(&SeriesPoint) -> O
         Line { color: run.color, is_thin, points: points.filter(|(seconds, _)| *seconds >= start).collect() }
     };
     runs.iter().map(line).collect()
+}
+
+fn tail_latency_chart(runs: &[Run<'_>], stream: &Stream) -> LineChart {
+    let mut chart = time_chart(runs, LATENCY_AXIS);
+    chart.lines = time_lines(runs, true, |point| (stream.interval)(point)?.p999_us.map(millis));
+    chart
 }
 
 fn percentile_chart(runs: &[Run<'_>], stream: &Stream) -> LineChart {

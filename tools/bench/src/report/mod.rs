@@ -86,6 +86,15 @@ pub fn headline_svg(runs: &[RunResult]) -> Result<String, BenchError> {
     Ok(figures::headline(&groups::group_runs(runs)?))
 }
 
+/// Returns an SVG document with the end-to-end p99.9 over time, for the runs of the first workload.
+///
+/// # Errors
+/// If those runs have no end-to-end latency.
+pub fn tail_latency_svg(runs: &[RunResult]) -> Result<String, BenchError> {
+    let chart = groups::group_runs(runs)?.first().and_then(figures::tail_latency);
+    chart.ok_or_else(|| BenchError::invalid("the runs have no end-to-end latency"))
+}
+
 /// Reads a result file. A run without a label is named after its file.
 fn read_result(path: &Path) -> Result<RunResult, BenchError> {
     let name = path.display();

@@ -28,6 +28,7 @@ fn full_run(label: &str) -> RunResult {
         bytes_per_second,
         p50_us: Some(2_000),
         p99_us: Some(7_000),
+        p999_us: Some(9_000),
         max_us: None,
     };
     let point = |second| SeriesPoint {
@@ -108,9 +109,11 @@ fn a_single_run_has_key_numbers_and_every_chart() {
     let expected = [
         "Produce throughput",
         "Produce latency",
+        "Produce latency at p99.9",
         "Produce latency by percentile",
         "Consume throughput",
         "End-to-end latency",
+        "End-to-end latency at p99.9",
         "End-to-end latency by percentile",
         "Broker CPU",
         "Generator CPU",
@@ -125,12 +128,23 @@ fn a_single_run_has_key_numbers_and_every_chart() {
 }
 
 #[test]
+fn tail_latency_chart_names_each_system_and_needs_a_consumer() {
+    let mut runs = [full_run("Steady / Kafka"), full_run("Steady / Sakia")];
+    let svg = tail_latency_svg(&runs).unwrap();
+    for (name, color) in ["\nKafka\n", "\nSakia\n"].into_iter().zip(PALETTE) {
+        assert!(svg.contains(name) && svg.contains(&format!("stroke=\"{}\"", chart::hex(color))), "{name}");
+    }
+    runs.iter_mut().flat_map(|run| &mut run.series).for_each(|point| point.consume = None);
+    assert!(tail_latency_svg(&runs).is_err());
+}
+
+#[test]
 fn every_warmup_of_a_rate_search_is_shaded() {
     let mut run = full_run("search");
     let bands = |run: &RunResult| body(std::slice::from_ref(run)).matches("opacity=\"0.12\"").count();
     let charts_over_time = bands(&run);
     run.series[6..8].iter_mut().for_each(|point| point.is_warmup = true);
-    assert_eq!((charts_over_time, bands(&run)), (6, 12));
+    assert_eq!((charts_over_time, bands(&run)), (8, 16));
     assert_eq!(figures::warmup_seconds(&run), 2.0);
 }
 

@@ -7,14 +7,13 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sakia_client::metrics::{self, MetricsSource};
+use sakia_client::metrics::{self, MetricsSource, START_TIME};
 use sakia_client::{ClientError, Connector};
 
 use crate::result::BrokerUsage;
 use crate::units::{to_f64, to_u64};
 
 const CPU: &str = "process_cpu_seconds_total";
-const START_TIME: &str = "process_start_time_seconds";
 const DOLLARS: &str = "sakia_cost_dollars_total";
 
 /// The causes in [`DOLLARS`] that are not a cost of replication.

@@ -296,7 +296,7 @@ fn find_max(
     if sampler.timeline.early_end.is_none() {
         (sampler.observer)(Event::UnthrottledMeasured);
     }
-    let unthrottled_rate = to_u64(unthrottled.phase.median_produced_per_second());
+    let unthrottled_rate = to_u64(unthrottled.phase.undisturbed_produced_per_second());
     let mut search = if has_quota {
         RateSearch::below_quota(unthrottled_rate, p99_limit)
     } else {
@@ -307,14 +307,13 @@ fn find_max(
     let mut saturation = None;
     let mut best = unthrottled;
     let mut has_steady_rate = false;
-    while let Some(target) = search.next_rate()
-        && sampler.timeline.early_end.is_none()
-    {
+    while sampler.timeline.early_end.is_none() {
         if !has_quota && sampler.load.was_throttled() {
             result.rate_steps.clear();
             sampler.load.set_rate(None);
             return find_max(sampler, mode, p99_limit, result);
         }
+        let Some(target) = search.next_rate() else { break };
         sampler.load.set_rate(Some(target));
         let measured = sampler.measure()?;
         if sampler.timeline.early_end.is_some() {
@@ -345,7 +344,8 @@ fn find_max(
         result.warnings.push("The search is incomplete, so a steady rate above the result may exist.".to_owned());
     } else if !has_steady_rate {
         result.warnings.push(format!("No rate met the p99 limit of {limit}. The summary shows the lowest rate tried."));
-    } else {
+    } else if bottleneck::saturation(sampler.workload, &best.phase).is_none() {
+        // Otherwise the result gets a warning of its own.
         let last_step = result.rate_steps.last();
         if let Some(step) = last_step.filter(|step| !step.is_steady && step.target_bytes_per_second < unthrottled_rate)
         {

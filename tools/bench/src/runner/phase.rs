@@ -61,11 +61,12 @@ impl Phase {
         per_second(self.produced.bytes, self.elapsed)
     }
 
-    /// Returns the produced bytes per second of the median interval, which a pause hardly changes.
-    pub(super) fn median_produced_per_second(&self) -> f64 {
+    /// Returns the produced bytes per second of the median interval, which a pause hardly changes, or the mean if that is
+    /// higher. The median is too low if an interval has only one or two large requests.
+    pub(super) fn undisturbed_produced_per_second(&self) -> f64 {
         let mut rates = self.produce_rates.clone();
         rates.sort_by(f64::total_cmp);
-        rates.get(rates.len() / 2).copied().unwrap_or_default()
+        rates.get(rates.len() / 2).copied().unwrap_or_default().max(self.produced_per_second())
     }
 
     pub(super) fn consumed_per_second(&self) -> f64 {
@@ -102,6 +103,7 @@ pub(super) fn interval_summary(stats: &StreamStats, elapsed: Duration) -> Interv
         bytes_per_second: per_second(stats.bytes, elapsed),
         p50_us: quantile(0.5),
         p99_us: quantile(0.99),
+        p999_us: quantile(0.999),
         max_us: quantile(1.0),
     }
 }

@@ -6,9 +6,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::broker_usage::UsageMonitor;
-use super::machine::HostTicks;
 use super::phase::{Phase, interval_summary};
 use super::{Event, Observer};
+use crate::cpu_time::HostTimes;
 use crate::error::BenchError;
 use crate::load::{Interval, Load};
 use crate::result::{EarlyEnd, SeriesPoint};
@@ -76,7 +76,7 @@ impl Sampler<'_> {
 
     fn run_phase(&mut self, length: Duration, is_warmup: bool) -> Result<Phase, BenchError> {
         let mut phase = Phase::new(self.timeline.start + self.timeline.elapsed);
-        let ticks = HostTicks::read();
+        let host = HostTimes::read();
         let mut due = Instant::now();
         let end = due + length;
         while due < end && self.timeline.early_end.is_none() {
@@ -89,7 +89,7 @@ impl Sampler<'_> {
             self.record(&interval, is_warmup);
             phase.add(&interval);
         }
-        phase.host_utilization = HostTicks::read().utilization_since(ticks);
+        phase.host_utilization = HostTimes::read().utilization_since(host);
         Ok(phase)
     }
 

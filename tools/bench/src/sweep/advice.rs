@@ -3,12 +3,15 @@
 //! The first round measures every combination once. The finalists then take turns in further rounds, so that a change
 //! in the host's speed affects them alike. The *baseline* is the combination that is closest to the broker's defaults.
 //! It is always a finalist, and the advice departs from it only if every trial supports that.
+//!
+//! The default shards compete with the load generator for CPUs, which they would not on a dedicated host. The baseline
+//! therefore counts as at least as fast as the same defaults on the CPUs that the generator leaves free.
 
 use sakia_admin::format;
 use serde::Serialize;
 
 use super::Properties;
-use super::plan::Combination;
+use super::plan::{Combination, Defaults};
 use super::result::Trial;
 
 /// The number of trials of each finalist, including that of the first round.
@@ -35,7 +38,7 @@ pub(super) struct Finalist {
 impl Finalist {
     /// `combination` must have a trial.
     fn new(combination: Combination, all_trials: &[Trial]) -> Self {
-        let trials = || all_trials.iter().filter(|trial| trial.combination.properties() == combination.properties());
+        let trials = || trials_of(combination, all_trials);
         let mut rates: Vec<f64> = trials().map(|trial| trial.rate().unwrap_or(0.0)).collect();
         rates.sort_by(f64::total_cmp);
         Self {
@@ -51,6 +54,10 @@ impl Finalist {
     pub(super) fn range(&self) -> String {
         format!("{} to {}", format::byte_rate(self.lowest), format::byte_rate(self.highest))
     }
+}
+
+fn trials_of(combination: Combination, trials: &[Trial]) -> impl Iterator<Item = &Trial> {
+    trials.iter().filter(move |trial| trial.combination == combination)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -103,12 +110,12 @@ fn is_clearly_higher(rate: f64, other: f64) -> bool {
 }
 
 /// Returns the advice, or `None` if no trial has found a rate. `finalists` are those of [`finalists`].
-pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combination) -> Option<Advice> {
+pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Defaults) -> Option<Advice> {
     if trials.iter().all(|trial| trial.rate().is_none()) {
         return None;
     }
     let (baseline, challengers) = finalists.split_first()?;
-    let is_default = baseline.combination.distance_from(defaults) == Default::default();
+    let is_default = baseline.combination.distance_from(&defaults.combination) == Default::default();
     let baseline_name = if is_default { "the defaults".to_owned() } else { format!("[{}]", baseline.combination) };
     let margin = format::percent(MARGIN);
     let inconclusive = |reason: &str| {
@@ -116,14 +123,18 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
         Some(Advice { verdict: Verdict::Inconclusive, text, properties: Properties::new() })
     };
 
-    if trials.iter().any(Trial::has_other_load) {
+    if trials.iter().any(|trial| trial.has_other_load) {
         return inconclusive("Other programs were using the CPUs. Repeat it on an idle host.");
     }
     if challengers.is_empty() || finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
         return inconclusive("It has not compared two combinations in all rounds.");
     }
+    let fitting = Combination { shards: defaults.fitting_shards, ..baseline.combination };
+    let has_fitting = is_default && trials_of(fitting, trials).next().is_some();
+    let fitting = Finalist::new(if has_fitting { fitting } else { baseline.combination }, trials);
+    let upper_bound = baseline.upper_bound.max(fitting.upper_bound);
     let winners: Vec<&Finalist> =
-        challengers.iter().filter(|finalist| is_clearly_higher(finalist.lowest, baseline.upper_bound)).collect();
+        challengers.iter().filter(|finalist| is_clearly_higher(finalist.lowest, upper_bound)).collect();
     if let Some(position) = first_of_fastest(&winners, |finalist| finalist.median) {
         let winner = winners[position];
         let text = format!(
@@ -133,6 +144,18 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
             baseline.range()
         );
         return Some(Advice { verdict: Verdict::Change, text, properties: winner.combination.properties() });
+    }
+    if trials_of(baseline.combination, trials).all(Trial::is_limited_by_generator) {
+        return inconclusive(
+            "The load generator was the limit. Raise --threads, or use a workload that costs it less.",
+        );
+    }
+    if is_clearly_higher(fitting.median, baseline.median) {
+        return inconclusive(&format!(
+            "[{}] was faster, but perhaps only because it leaves CPUs to the load generator. Compare them with \
+             `sakia bench` from another host.",
+            fitting.combination
+        ));
     }
     if challengers.iter().any(|finalist| is_clearly_higher(finalist.upper_bound, baseline.median)) {
         return inconclusive(&format!(
@@ -149,7 +172,7 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
 mod tests {
     use super::*;
     use crate::result::EarlyEnd;
-    use crate::sweep::result::tests::{step, trial};
+    use crate::sweep::result::tests::{busy, step, trial};
 
     const DEFAULTS: Combination = Combination { shards: 8, is_pinned: true, store_threads: None, shares_cpus: false };
 
@@ -165,7 +188,8 @@ mod tests {
 
     /// Returns the verdict and the number of shards to set.
     fn advice(trials: &[Trial]) -> (Verdict, Option<usize>) {
-        let advice = advise(&finalists(trials, &DEFAULTS), trials, &DEFAULTS).unwrap();
+        let defaults = Defaults { combination: DEFAULTS, fitting_shards: 6 };
+        let advice = advise(&finalists(trials, &DEFAULTS), trials, &defaults).unwrap();
         (advice.verdict, advice.properties.get("shards").map(|shards| shards.parse().unwrap()))
     }
 
@@ -204,7 +228,7 @@ mod tests {
     fn other_load_or_an_unfinished_search_of_the_baseline_prevents_a_change() {
         let clear_win = || trials(&[(8, &[100; 3]), (4, &[200; 3])]);
         let mut loaded = clear_win();
-        loaded[1].other_load = Some(0.5);
+        loaded[1].has_other_load = true;
         assert_eq!(advice(&loaded).0, Verdict::Inconclusive);
 
         let mut unfinished = clear_win();
@@ -212,5 +236,19 @@ mod tests {
         assert_eq!(advice(&unfinished).0, Verdict::Inconclusive);
         unfinished[1].add_step(step(150, false), None);
         assert_eq!(advice(&unfinished).0, Verdict::Change);
+    }
+
+    #[test]
+    fn fewer_shards_do_not_win_by_leaving_cpus_to_the_generator() {
+        let with_two_shards = |rate| advice(&trials(&[(2, &[rate; 3]), (6, &[150; 3]), (8, &[100; 3])]));
+        assert_eq!([150, 170].map(with_two_shards), [(Verdict::Inconclusive, None), (Verdict::Change, Some(2))]);
+    }
+
+    #[test]
+    fn tie_at_the_limit_of_the_generator_is_inconclusive() {
+        let mut tie = trials(&[(4, &[100; 3]), (8, &[100; 3])]);
+        assert_eq!(advice(&tie).0, Verdict::Keep);
+        tie.iter_mut().for_each(|trial| trial.busiest_thread = busy("load generator", 1.0));
+        assert_eq!(advice(&tie).0, Verdict::Inconclusive);
     }
 }

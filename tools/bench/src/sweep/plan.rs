@@ -47,7 +47,7 @@ pub(super) struct Combination {
     pub(super) is_pinned: bool,
     /// `None` if nothing is uploaded.
     pub(super) store_threads: Option<usize>,
-    /// Whether the broker also gets the CPUs of the load generator, because it or its pinned variant needs them.
+    /// Whether the broker also gets the CPUs of the load generator, because some trial of the sweep needs them.
     pub(super) shares_cpus: bool,
 }
 
@@ -128,14 +128,22 @@ impl CpuDivision {
     }
 }
 
+/// What a broker chooses by itself.
+#[derive(Clone, Copy)]
+pub(super) struct Defaults {
+    /// Its choice if it has the whole host.
+    pub(super) combination: Combination,
+    /// Its number of shards if it has the CPUs that the load generator leaves to it.
+    pub(super) fitting_shards: usize,
+}
+
 pub(super) struct Plan {
     pub(super) host: Host,
     pub(super) cpus: CpuDivision,
     pub(super) combinations: Vec<Combination>,
     /// The reason why a broker on this host would not pin the first combination that was left out.
     pub(super) pinning_obstacle: Option<UnpinnedReason>,
-    /// What a broker with the whole host chooses by itself.
-    pub(super) defaults: Combination,
+    pub(super) defaults: Defaults,
     /// The number of trials in all rounds, unless there are too few finalists.
     pub(super) trials_max: usize,
     pub(super) log_dirs: Vec<PathBuf>,
@@ -180,7 +188,9 @@ impl Plan {
                 Some(reason) => pinning_obstacle = pinning_obstacle.or(Some(reason)),
             }
         }
-        use_same_cpus_with_and_without_pinning(&mut combinations);
+        // Trials are comparable only on the same CPUs.
+        let shares_cpus = combinations.iter().any(|combination| combination.shares_cpus);
+        combinations.iter_mut().for_each(|combination| combination.shares_cpus = shares_cpus);
         let Some(shards_max) = combinations.iter().map(|combination| combination.shards).max() else {
             let reason = pinning_obstacle.expect("only an obstacle to pinning leaves out a combination");
             return Err(BenchError::Invalid(format!("--pinning on is impossible, because {reason}")));
@@ -208,7 +218,7 @@ impl Plan {
             cpus,
             combinations,
             pinning_obstacle,
-            defaults: default_combination,
+            defaults: Defaults { combination: default_combination, fitting_shards },
             trials_max,
             log_dirs: args.log_dirs.clone(),
             workload,
@@ -276,16 +286,6 @@ fn candidates(
         }
     }
     combinations
-}
-
-/// Gives the generator's CPUs to each trial whose pinned variant needs them. Two trials that differ only in pinning are
-/// comparable only on the same CPUs.
-fn use_same_cpus_with_and_without_pinning(combinations: &mut [Combination]) {
-    let size = |combination: &Combination| (combination.shards, combination.store_threads);
-    let sharing: BTreeSet<_> = combinations.iter().filter(|combination| combination.shares_cpus).map(size).collect();
-    for combination in combinations {
-        combination.shares_cpus = sharing.contains(&size(combination));
-    }
 }
 
 /// Returns the user's workload, with defaults that can keep `shards` busy, as a load for one new broker.
@@ -402,7 +402,7 @@ pub(super) mod tests {
     fn shard_counts_follow_the_cpus_and_end_with_the_brokers_default() {
         let shards = |cores, cpus, options: &str| -> Vec<usize> {
             let plan = plan(cores, cpus, &format!("--pinning off {options}"));
-            assert_eq!(plan.combinations.last().unwrap().shards, plan.defaults.shards);
+            assert_eq!(plan.combinations.last().unwrap().shards, plan.defaults.combination.shards);
             plan.combinations.iter().map(|combination| combination.shards).collect()
         };
         assert_eq!([shards(1, 1, ""), shards(2, 2, ""), shards(8, 8, "")], [&[1][..], &[1, 2], &[1, 2, 4, 5, 7]]);
@@ -416,7 +416,7 @@ pub(super) mod tests {
             let plan = plan(cpus, cpus, "--shards 1 --pinning off --bucket bundled");
             let counts: Vec<_> = plan.combinations.iter().map(|combination| combination.store_threads).collect();
             assert_eq!(counts, expected);
-            assert!(counts.contains(&plan.defaults.store_threads));
+            assert!(counts.contains(&plan.defaults.combination.store_threads));
         }
     }
 
@@ -432,8 +432,8 @@ pub(super) mod tests {
         let smt = plan(4, 8, "--shards 4,5 --store-threads 2");
         assert_eq!(smt.cpus.generator.to_string(), "3,7");
         let expected = [
-            "4 shards, not pinned, 2 store threads on 0-2,4-6",
-            "4 shards, pinned, 2 store threads on 0-2,4-6",
+            "4 shards, not pinned, 2 store threads on 0-7",
+            "4 shards, pinned, 2 store threads on 0-7",
             "5 shards, not pinned, 2 store threads on 0-7",
             "5 shards, pinned, 2 store threads on 0-7",
         ];
@@ -450,8 +450,8 @@ pub(super) mod tests {
             trials(&small),
             ["1 shard, not pinned on 0-1", "1 shard, pinned on 0-1", "2 shards, not pinned on 0-1"]
         );
-        assert_eq!(small.defaults.to_string(), "2 shards, not pinned");
-        assert_eq!(plan(8, 8, "").defaults.to_string(), "7 shards, pinned");
+        assert_eq!(small.defaults.combination.to_string(), "2 shards, not pinned");
+        assert_eq!(plan(8, 8, "").defaults.combination.to_string(), "7 shards, pinned");
         assert_eq!(small.pinning_obstacle, Some(UnpinnedReason::TooFewCpus { needed: 3, cpus: 2 }));
 
         // The quota covers the CPUs of a trial's broker, but not those of a broker with the whole host.

@@ -10,17 +10,13 @@ use serde::Serialize;
 use super::Properties;
 use super::advice::{self, Advice, Finalist};
 use super::broker::Bucket;
-use super::plan::{Combination, Plan};
+use super::plan::{Combination, Defaults, Plan};
 use super::threads::BusyThread;
 use crate::report::{Notice, distinct};
 use crate::result::{EarlyEnd, MachineInfo, RateStep};
 use crate::runner::machine;
 use crate::settings;
 use crate::units::{exact_duration, format_latency, to_f64};
-
-/// The fraction of the CPU time from which other programs distort a trial. The kernel's threads take a few percent for
-/// the trial's own I/O.
-const OTHER_LOAD_MAX: f64 = 0.15;
 
 /// Precedes the properties of a sweep without uploads, whose shards can leave no CPUs for the store threads.
 const NO_STORE_COMMENT: &str =
@@ -46,6 +42,8 @@ pub(super) struct Trial {
     pub(super) busiest_thread: Option<BusyThread>,
     /// The fraction of the CPU time that went to other programs or was taken by the hypervisor.
     pub(super) other_load: Option<f64>,
+    /// Whether that was enough to distort the trial.
+    pub(super) has_other_load: bool,
     /// The rates that were tried, in order.
     rate_steps: Vec<RateStep>,
     /// Set if the search ran out of time or disk space, in which case a higher steady rate may exist.
@@ -64,6 +62,7 @@ impl Trial {
             broker_cores: None,
             busiest_thread: None,
             other_load: None,
+            has_other_load: false,
             rate_steps: Vec::new(),
             early_end: None,
             failure: None,
@@ -103,8 +102,13 @@ impl Trial {
         targets.filter(|target| *target > steady_target).min().map_or(f64::INFINITY, to_f64)
     }
 
-    pub(super) fn has_other_load(&self) -> bool {
-        self.other_load.is_some_and(|load| load > OTHER_LOAD_MAX)
+    /// Returns whether the thread with this name was saturated at the limit that the trial found.
+    fn is_limited_by(&self, name: &str) -> bool {
+        self.busiest_thread.as_ref().is_some_and(|thread| thread.is_saturated() && thread.name == name)
+    }
+
+    pub(super) fn is_limited_by_generator(&self) -> bool {
+        self.is_limited_by("load generator")
     }
 
     pub(super) fn outcome(&self) -> String {
@@ -148,17 +152,15 @@ impl Trial {
         const BUCKET: &str = "The bundled bucket was saturated. Measure with your own bucket.";
         const STARVED: &str = "The busiest thread often waited for a CPU, which other threads or programs were using.";
         const OTHER_LOAD: &str = "Other programs, or other guests of the hypervisor, took much of the CPU time.";
-        let saturated = self.busiest_thread.as_ref().filter(|thread| thread.is_saturated());
-        let is_limit = |name: &str| saturated.is_some_and(|thread| thread.name == name);
         let shares_cpus = self.combination.shares_cpus;
         let caveats = [
-            (self.has_other_load(), OTHER_LOAD),
+            (self.has_other_load, OTHER_LOAD),
             (shares_cpus && self.failure.is_none(), SHARED),
             (!shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
             (self.early_end == Some(EarlyEnd::Interrupted), OUT_OF_TIME),
             (self.early_end == Some(EarlyEnd::ByteLimit), MAX_BYTES),
-            (is_limit("load generator"), GENERATOR),
-            (is_limit("bundled bucket"), BUCKET),
+            (self.is_limited_by_generator(), GENERATOR),
+            (self.is_limited_by("bundled bucket"), BUCKET),
         ];
         let caveats = caveats.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text);
         caveats.chain(self.warnings.iter().map(String::as_str))
@@ -183,7 +185,7 @@ pub struct SweepResult {
     /// Whether a signal ended the sweep early. The trial that was running is left out.
     pub(super) interrupted: bool,
     #[serde(skip)]
-    defaults: Combination,
+    defaults: Defaults,
 }
 
 impl SweepResult {
@@ -206,7 +208,7 @@ impl SweepResult {
 
     pub(super) fn add(&mut self, trial: Trial) {
         self.trials.push(trial);
-        self.finalists = advice::finalists(&self.trials, &self.defaults);
+        self.finalists = advice::finalists(&self.trials, &self.defaults.combination);
         self.advice = advice::advise(&self.finalists, &self.trials, &self.defaults);
     }
 
@@ -215,16 +217,14 @@ impl SweepResult {
         if self.finalists.len() < 2 {
             return Vec::new();
         }
-        // A finalist must not win only because it does not compete with the load generator for its CPUs.
-        let shares_cpus = self.finalists.iter().any(|finalist| finalist.combination.shares_cpus);
-        self.finalists.iter().map(|finalist| Combination { shares_cpus, ..finalist.combination }).collect()
+        self.finalists.iter().map(|finalist| finalist.combination).collect()
     }
 
     /// Returns the advice, and the config to set in the format of `server.properties`, which may be empty.
     pub fn recommendation(&self) -> Option<(String, String)> {
         let advice = self.advice.as_ref()?;
         let mut properties = String::new();
-        if !advice.properties.is_empty() && self.defaults.store_threads.is_none() {
+        if !advice.properties.is_empty() && self.defaults.combination.store_threads.is_none() {
             properties.push_str(NO_STORE_COMMENT);
         }
         properties.extend(advice.properties.iter().map(|(key, value)| format!("{key}={value}\n")));
@@ -304,13 +304,16 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
     let mut notes = vec![
         format!("Each trial ran one broker, so replication and downloads were not measured. {store}"),
         format!(
-            "The load generator ran on {}. The broker ran on {}, or on all CPUs in the trials that shared them.",
+            "The load generator ran on {}. The broker ran on {}.",
             name_cpus(&plan.cpus.generator),
-            name_cpus(&plan.cpus.broker)
+            name_cpus(&plan.cpus.of_broker(&plan.combinations[0]))
         ),
-        format!("By default, a broker with the whole host runs {}.", format::quantity(plan.defaults.shards, "shard")),
+        format!(
+            "By default, a broker with the whole host runs {}.",
+            format::quantity(plan.defaults.combination.shards, "shard")
+        ),
     ];
-    if let Some(threads) = plan.defaults.store_threads {
+    if let Some(threads) = plan.defaults.combination.store_threads {
         let threads = format::quantity(threads, "store thread");
         notes.push(format!("Followers' downloads need store threads too, so a tie goes to the default of {threads}."));
     }
@@ -337,7 +340,7 @@ pub(super) mod tests {
         RateStep { target_bytes_per_second, bytes_per_second: to_f64(target_bytes_per_second), p99_us: 0, is_steady }
     }
 
-    fn busy(name: &str, utilization: f64) -> Option<BusyThread> {
+    pub(in crate::sweep) fn busy(name: &str, utilization: f64) -> Option<BusyThread> {
         Some(BusyThread { name: name.to_owned(), utilization, waiting: 0.0 })
     }
 
@@ -373,13 +376,6 @@ pub(super) mod tests {
         let (advice, properties) = sweep([96, 105, 100, 99]).recommendation().unwrap();
         assert!(advice.starts_with("Keep the defaults") && properties.is_empty(), "{advice}\n{properties}");
         assert_eq!(sweep([0; 4]).recommendation(), None);
-    }
-
-    #[test]
-    fn finalists_run_on_the_same_cpus() {
-        let result = sweep([96, 105, 100, 99]);
-        assert!(!result.trials[0].combination.shares_cpus);
-        assert!(result.trials[4..].iter().all(|trial| trial.combination.shares_cpus));
     }
 
     #[test]

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use serde::Serialize;
 
+use crate::cpu_time::ThreadTimes;
 use crate::runner::{SATURATED_UTILIZATION, STARVED_FRACTION};
-use crate::schedstat::ThreadTimes;
 
 /// The processes of a trial, apart from this one.
 #[derive(Clone, Copy)]

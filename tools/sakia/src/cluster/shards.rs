@@ -8,7 +8,7 @@ use clap::Args;
 use sakia_admin::metrics::{SHARD_PREFIX, ShardSamples};
 use sakia_admin::{format, parse};
 use sakia_client::Connector;
-use sakia_client::metrics::{self, MetricsSource};
+use sakia_client::metrics::{self, MetricsSource, START_TIME};
 use serde::Serialize;
 use serde_json::json;
 
@@ -18,8 +18,6 @@ use crate::output::{or_none, print, row, table};
 
 /// Shards publish their times once per second, so a shorter interval may not contain an update.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
-
-const START_TIME: &str = "process_start_time_seconds";
 
 const EXAMPLES: &str = "\
 Examples:

@@ -99,10 +99,11 @@ impl Progress {
         };
     }
 
-    /// Returns the number of offsets that the consumers have to read to get every acknowledged record.
+    /// Returns the number of records that this load has had acknowledged, and that its consumers have yet to read.
     pub(super) fn unread_records(&self) -> u64 {
         let unread = |(end, position): (&AtomicI64, &Mutex<Position>)| {
-            u64::try_from(end.load(Ordering::Relaxed) - lock(position).next_offset).unwrap_or(0)
+            let position = lock(position);
+            u64::try_from(end.load(Ordering::Relaxed) - position.next_offset.max(position.initial_end)).unwrap_or(0)
         };
         self.acknowledged_ends.iter().zip(&self.positions).map(unread).sum()
     }

@@ -159,7 +159,7 @@ impl Accumulator {
         let backlog_of = |(partition, state): (usize, &PartitionState)| {
             let due =
                 |index| schedule.due(&self.turns, partition, state.position + to_u64(to_f64(index) * record_bytes));
-            let records = count_while(|index| due(index) <= now);
+            let records = count_due(|index| due(index) <= now);
             (records > 0).then(|| DueRecords { records, first_due: due(0), last_due: due(records - 1) })
         };
         self.partitions.iter().enumerate().filter_map(backlog_of).collect()
@@ -403,7 +403,7 @@ impl Accumulator {
 }
 
 /// Returns the first index for which `is_due` is false, in logarithmic time. It must be false for all later ones too.
-fn count_while(is_due: impl Fn(u64) -> bool) -> u64 {
+fn count_due(is_due: impl Fn(u64) -> bool) -> u64 {
     let mut step = 1;
     while step < BACKLOG_RECORDS_MAX && is_due(step - 1) {
         step *= 2;

@@ -280,7 +280,10 @@ impl Sender {
         let load = &*self.worker.load;
         let latency = BatchLatency::until(now, batch.first_due, batch.last_due);
         self.worker.thread.stats().produced.record(batch.records, batch.bytes, Some(latency));
-        load.progress.acknowledge(batch.partition, base_offset, batch.records);
+        // A duplicate has no offset either, but later batches may have been counted already.
+        if base_offset.is_some() || self.acks == Acks::None {
+            load.progress.acknowledge(batch.partition, base_offset, batch.records);
+        }
         if let Some(verifier) = &load.verifier {
             let sequences = batch.sequence..batch.sequence + u64::from(batch.records);
             verifier.ledger(batch.partition).acknowledge(self.encoder.producer_index(), sequences, base_offset);

@@ -24,7 +24,6 @@ use crate::error::CliError;
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a broker may go on serving after the user's command has ended. The command may only request the crash.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(30);
-const START_TIME: &str = "process_start_time_seconds";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy)]
@@ -127,7 +126,7 @@ impl Injector<'_> {
 
     /// Returns when a broker's process started, in seconds since the Unix epoch, or `None` if it does not respond.
     fn start_time(&self, broker_id: i32) -> Result<Option<f64>, ClientError> {
-        let brokers = metrics::collect(&mut self.connect()?, Some(&[START_TIME]))?.brokers;
+        let brokers = metrics::collect(&mut self.connect()?, Some(&[metrics::START_TIME]))?.brokers;
         let broker = brokers.iter().find(|broker| broker.id == broker_id);
         Ok(broker.and_then(|broker| metrics::samples(&broker.page).next()).map(|sample| sample.value))
     }
