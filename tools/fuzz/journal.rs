@@ -25,10 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// An entry can name any position in a segment, and the simulated disk keeps the whole file in memory.
 const DISK_BYTES: u64 = 4 << 20;
 
-/// Returns the journal as the broker wrote it.
+/// Returns the journal as the broker wrote it, without most of the zeros that fill up its last block.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let (_world, machine, journal) = killed_broker();
-    vec![machine.disk().content(journal).unwrap()]
+    let mut content = machine.disk().content(journal).unwrap();
+    // The last record ends with a few zeros of its own.
+    content.truncate(content.iter().rposition(|byte| *byte != 0).unwrap() + 16);
+    vec![content]
 }
 
 pub(crate) fn run(input: &[u8]) -> bool {

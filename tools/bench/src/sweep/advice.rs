@@ -4,14 +4,14 @@
 //! in the host's speed affects them alike. The *baseline* is the combination that is closest to the broker's defaults.
 //! It is always a finalist, and the advice departs from it only if every trial supports that.
 //!
-//! The default shards compete with the load generator for CPUs, which they would not on a dedicated host. The baseline
-//! therefore counts as at least as fast as the same defaults on the CPUs that the generator leaves free.
+//! The default shards compete with the load generator for CPUs, which they would not on a dedicated host. If that has
+//! slowed the baseline down, another combination may be faster only because it avoids those CPUs.
 
 use sakia_admin::format;
 use serde::Serialize;
 
 use super::Properties;
-use super::plan::{Combination, Defaults};
+use super::plan::Combination;
 use super::result::Trial;
 
 /// The number of trials of each finalist, including that of the first round.
@@ -110,12 +110,12 @@ fn is_clearly_higher(rate: f64, other: f64) -> bool {
 }
 
 /// Returns the advice, or `None` if no trial has found a rate. `finalists` are those of [`finalists`].
-pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Defaults) -> Option<Advice> {
+pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combination) -> Option<Advice> {
     if trials.iter().all(|trial| trial.rate().is_none()) {
         return None;
     }
     let (baseline, challengers) = finalists.split_first()?;
-    let is_default = baseline.combination.distance_from(&defaults.combination) == Default::default();
+    let is_default = baseline.combination.distance_from(defaults) == Default::default();
     let baseline_name = if is_default { "the defaults".to_owned() } else { format!("[{}]", baseline.combination) };
     let margin = format::percent(MARGIN);
     let inconclusive = |reason: &str| {
@@ -123,20 +123,24 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Defaul
         Some(Advice { verdict: Verdict::Inconclusive, text, properties: Properties::new() })
     };
 
-    if trials.iter().any(|trial| trial.has_other_load) {
+    if trials.iter().any(Trial::has_other_load) {
         return inconclusive("Other programs were using the CPUs. Repeat it on an idle host.");
     }
     if challengers.is_empty() || finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
         return inconclusive("It has not compared two combinations in all rounds.");
     }
-    let fitting = Combination { shards: defaults.fitting_shards, ..baseline.combination };
-    let has_fitting = is_default && trials_of(fitting, trials).next().is_some();
-    let fitting = Finalist::new(if has_fitting { fitting } else { baseline.combination }, trials);
-    let upper_bound = baseline.upper_bound.max(fitting.upper_bound);
+    let baseline_trials = || trials_of(baseline.combination, trials);
     let winners: Vec<&Finalist> =
-        challengers.iter().filter(|finalist| is_clearly_higher(finalist.lowest, upper_bound)).collect();
+        challengers.iter().filter(|finalist| is_clearly_higher(finalist.lowest, baseline.upper_bound)).collect();
     if let Some(position) = first_of_fastest(&winners, |finalist| finalist.median) {
         let winner = winners[position];
+        if baseline_trials().any(Trial::is_starved) {
+            return inconclusive(&format!(
+                "[{}] was faster, but the threads of {baseline_name} waited for CPUs that the load generator or other \
+                 programs were using. Compare them with `sakia bench` from another host.",
+                winner.combination
+            ));
+        }
         let text = format!(
             "Use [{}]. It reached {}, and {baseline_name} {}.",
             winner.combination,
@@ -145,17 +149,10 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Defaul
         );
         return Some(Advice { verdict: Verdict::Change, text, properties: winner.combination.properties() });
     }
-    if trials_of(baseline.combination, trials).all(Trial::is_limited_by_generator) {
+    if baseline_trials().all(|trial| trial.is_limited_by_generator() && !trial.is_starved()) {
         return inconclusive(
             "The load generator was the limit. Raise --threads, or use a workload that costs it less.",
         );
-    }
-    if is_clearly_higher(fitting.median, baseline.median) {
-        return inconclusive(&format!(
-            "[{}] was faster, but perhaps only because it leaves CPUs to the load generator. Compare them with \
-             `sakia bench` from another host.",
-            fitting.combination
-        ));
     }
     if challengers.iter().any(|finalist| is_clearly_higher(finalist.upper_bound, baseline.median)) {
         return inconclusive(&format!(
@@ -172,7 +169,8 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Defaul
 mod tests {
     use super::*;
     use crate::result::EarlyEnd;
-    use crate::sweep::result::tests::{busy, step, trial};
+    use crate::sweep::result::tests::{step, trial};
+    use crate::sweep::threads::BusyThread;
 
     const DEFAULTS: Combination = Combination { shards: 8, is_pinned: true, store_threads: None, shares_cpus: false };
 
@@ -186,10 +184,13 @@ mod tests {
         trials
     }
 
+    fn saturated(name: &str, waiting: f64) -> Option<BusyThread> {
+        Some(BusyThread { name: name.to_owned(), utilization: 1.0, waiting })
+    }
+
     /// Returns the verdict and the number of shards to set.
     fn advice(trials: &[Trial]) -> (Verdict, Option<usize>) {
-        let defaults = Defaults { combination: DEFAULTS, fitting_shards: 6 };
-        let advice = advise(&finalists(trials, &DEFAULTS), trials, &defaults).unwrap();
+        let advice = advise(&finalists(trials, &DEFAULTS), trials, &DEFAULTS).unwrap();
         (advice.verdict, advice.properties.get("shards").map(|shards| shards.parse().unwrap()))
     }
 
@@ -228,7 +229,7 @@ mod tests {
     fn other_load_or_an_unfinished_search_of_the_baseline_prevents_a_change() {
         let clear_win = || trials(&[(8, &[100; 3]), (4, &[200; 3])]);
         let mut loaded = clear_win();
-        loaded[1].has_other_load = true;
+        loaded[1].other_load = Some(0.5);
         assert_eq!(advice(&loaded).0, Verdict::Inconclusive);
 
         let mut unfinished = clear_win();
@@ -240,15 +241,18 @@ mod tests {
 
     #[test]
     fn fewer_shards_do_not_win_by_leaving_cpus_to_the_generator() {
-        let with_two_shards = |rate| advice(&trials(&[(2, &[rate; 3]), (6, &[150; 3]), (8, &[100; 3])]));
-        assert_eq!([150, 170].map(with_two_shards), [(Verdict::Inconclusive, None), (Verdict::Change, Some(2))]);
+        let mut win = trials(&[(8, &[100; 3]), (6, &[150; 3])]);
+        for (waiting, expected) in [(0.05, (Verdict::Change, Some(6))), (0.4, (Verdict::Inconclusive, None))] {
+            win[1].busiest_thread = saturated("shard-7", waiting);
+            assert_eq!(advice(&win), expected);
+        }
     }
 
     #[test]
     fn tie_at_the_limit_of_the_generator_is_inconclusive() {
         let mut tie = trials(&[(4, &[100; 3]), (8, &[100; 3])]);
         assert_eq!(advice(&tie).0, Verdict::Keep);
-        tie.iter_mut().for_each(|trial| trial.busiest_thread = busy("load generator", 1.0));
+        tie.iter_mut().for_each(|trial| trial.busiest_thread = saturated("load generator", 0.0));
         assert_eq!(advice(&tie).0, Verdict::Inconclusive);
     }
 }

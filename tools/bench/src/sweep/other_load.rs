@@ -6,14 +6,6 @@ use sakia_config::CpuList;
 
 use crate::cpu_time::{HostTimes, ProcessTimes};
 
-/// Returns whether this fraction of other load distorts a trial on a host with `cpus` CPUs.
-///
-/// The kernel's threads take a few percent for the trial's own I/O. On a larger host, one busy program is a small
-/// fraction too, but it can halve the speed of a pinned shard.
-pub(super) fn is_distorting(other_load: f64, cpus: usize) -> bool {
-    other_load > (0.02 + 0.75 / cpus as f64).min(0.15)
-}
-
 /// The cumulative use of the CPUs on which the sweep may run.
 pub(super) struct CpuReading {
     at: Instant,
@@ -47,11 +39,5 @@ mod tests {
         let later =
             CpuReading { at: earlier.at + Duration::from_secs(10), cpus: 2, available: Duration::from_secs(20) };
         assert_eq!(later.other_load_since(&earlier), 0.25);
-    }
-
-    #[test]
-    fn one_busy_program_distorts_a_trial_but_the_kernel_does_not() {
-        assert!([2, 8, 12].into_iter().all(|cpus| is_distorting(1.0 / cpus as f64, cpus)));
-        assert!(!is_distorting(0.1, 2) && !is_distorting(0.03, 64));
     }
 }

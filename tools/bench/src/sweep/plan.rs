@@ -128,22 +128,14 @@ impl CpuDivision {
     }
 }
 
-/// What a broker chooses by itself.
-#[derive(Clone, Copy)]
-pub(super) struct Defaults {
-    /// Its choice if it has the whole host.
-    pub(super) combination: Combination,
-    /// Its number of shards if it has the CPUs that the load generator leaves to it.
-    pub(super) fitting_shards: usize,
-}
-
 pub(super) struct Plan {
     pub(super) host: Host,
     pub(super) cpus: CpuDivision,
     pub(super) combinations: Vec<Combination>,
     /// The reason why a broker on this host would not pin the first combination that was left out.
     pub(super) pinning_obstacle: Option<UnpinnedReason>,
-    pub(super) defaults: Defaults,
+    /// What a broker with the whole host chooses by itself.
+    pub(super) defaults: Combination,
     /// The number of trials in all rounds, unless there are too few finalists.
     pub(super) trials_max: usize,
     pub(super) log_dirs: Vec<PathBuf>,
@@ -218,7 +210,7 @@ impl Plan {
             cpus,
             combinations,
             pinning_obstacle,
-            defaults: Defaults { combination: default_combination, fitting_shards },
+            defaults: default_combination,
             trials_max,
             log_dirs: args.log_dirs.clone(),
             workload,
@@ -402,7 +394,7 @@ pub(super) mod tests {
     fn shard_counts_follow_the_cpus_and_end_with_the_brokers_default() {
         let shards = |cores, cpus, options: &str| -> Vec<usize> {
             let plan = plan(cores, cpus, &format!("--pinning off {options}"));
-            assert_eq!(plan.combinations.last().unwrap().shards, plan.defaults.combination.shards);
+            assert_eq!(plan.combinations.last().unwrap().shards, plan.defaults.shards);
             plan.combinations.iter().map(|combination| combination.shards).collect()
         };
         assert_eq!([shards(1, 1, ""), shards(2, 2, ""), shards(8, 8, "")], [&[1][..], &[1, 2], &[1, 2, 4, 5, 7]]);
@@ -416,7 +408,7 @@ pub(super) mod tests {
             let plan = plan(cpus, cpus, "--shards 1 --pinning off --bucket bundled");
             let counts: Vec<_> = plan.combinations.iter().map(|combination| combination.store_threads).collect();
             assert_eq!(counts, expected);
-            assert!(counts.contains(&plan.defaults.combination.store_threads));
+            assert!(counts.contains(&plan.defaults.store_threads));
         }
     }
 
@@ -450,8 +442,8 @@ pub(super) mod tests {
             trials(&small),
             ["1 shard, not pinned on 0-1", "1 shard, pinned on 0-1", "2 shards, not pinned on 0-1"]
         );
-        assert_eq!(small.defaults.combination.to_string(), "2 shards, not pinned");
-        assert_eq!(plan(8, 8, "").defaults.combination.to_string(), "7 shards, pinned");
+        assert_eq!(small.defaults.to_string(), "2 shards, not pinned");
+        assert_eq!(plan(8, 8, "").defaults.to_string(), "7 shards, pinned");
         assert_eq!(small.pinning_obstacle, Some(UnpinnedReason::TooFewCpus { needed: 3, cpus: 2 }));
 
         // The quota covers the CPUs of a trial's broker, but not those of a broker with the whole host.

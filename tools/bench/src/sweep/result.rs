@@ -10,13 +10,17 @@ use serde::Serialize;
 use super::Properties;
 use super::advice::{self, Advice, Finalist};
 use super::broker::Bucket;
-use super::plan::{Combination, Defaults, Plan};
+use super::plan::{Combination, Plan};
 use super::threads::BusyThread;
 use crate::report::{Notice, distinct};
 use crate::result::{EarlyEnd, MachineInfo, RateStep};
 use crate::runner::machine;
 use crate::settings;
 use crate::units::{exact_duration, format_latency, to_f64};
+
+/// The fraction of the CPU time from which other programs distort a trial. The kernel's threads take a few percent for
+/// the trial's own I/O.
+const OTHER_LOAD_MAX: f64 = 0.15;
 
 /// Precedes the properties of a sweep without uploads, whose shards can leave no CPUs for the store threads.
 const NO_STORE_COMMENT: &str =
@@ -42,8 +46,6 @@ pub(super) struct Trial {
     pub(super) busiest_thread: Option<BusyThread>,
     /// The fraction of the CPU time that went to other programs or was taken by the hypervisor.
     pub(super) other_load: Option<f64>,
-    /// Whether that was enough to distort the trial.
-    pub(super) has_other_load: bool,
     /// The rates that were tried, in order.
     rate_steps: Vec<RateStep>,
     /// Set if the search ran out of time or disk space, in which case a higher steady rate may exist.
@@ -62,7 +64,6 @@ impl Trial {
             broker_cores: None,
             busiest_thread: None,
             other_load: None,
-            has_other_load: false,
             rate_steps: Vec::new(),
             early_end: None,
             failure: None,
@@ -100,6 +101,15 @@ impl Trial {
         let steady_target = self.steady.as_ref().map_or(0, |step| step.target_bytes_per_second);
         let targets = self.rate_steps.iter().map(|step| step.target_bytes_per_second);
         targets.filter(|target| *target > steady_target).min().map_or(f64::INFINITY, to_f64)
+    }
+
+    pub(super) fn has_other_load(&self) -> bool {
+        self.other_load.is_some_and(|load| load > OTHER_LOAD_MAX)
+    }
+
+    /// Returns whether the busiest thread often waited for a CPU at the limit that the trial found.
+    pub(super) fn is_starved(&self) -> bool {
+        self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved)
     }
 
     /// Returns whether the thread with this name was saturated at the limit that the trial found.
@@ -152,11 +162,10 @@ impl Trial {
         const BUCKET: &str = "The bundled bucket was saturated. Measure with your own bucket.";
         const STARVED: &str = "The busiest thread often waited for a CPU, which other threads or programs were using.";
         const OTHER_LOAD: &str = "Other programs, or other guests of the hypervisor, took much of the CPU time.";
-        let shares_cpus = self.combination.shares_cpus;
         let caveats = [
-            (self.has_other_load, OTHER_LOAD),
-            (shares_cpus && self.failure.is_none(), SHARED),
-            (!shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
+            (self.has_other_load(), OTHER_LOAD),
+            (self.combination.shares_cpus && self.failure.is_none(), SHARED),
+            (self.is_starved(), STARVED),
             (self.early_end == Some(EarlyEnd::Interrupted), OUT_OF_TIME),
             (self.early_end == Some(EarlyEnd::ByteLimit), MAX_BYTES),
             (self.is_limited_by_generator(), GENERATOR),
@@ -185,7 +194,7 @@ pub struct SweepResult {
     /// Whether a signal ended the sweep early. The trial that was running is left out.
     pub(super) interrupted: bool,
     #[serde(skip)]
-    defaults: Defaults,
+    defaults: Combination,
 }
 
 impl SweepResult {
@@ -208,7 +217,7 @@ impl SweepResult {
 
     pub(super) fn add(&mut self, trial: Trial) {
         self.trials.push(trial);
-        self.finalists = advice::finalists(&self.trials, &self.defaults.combination);
+        self.finalists = advice::finalists(&self.trials, &self.defaults);
         self.advice = advice::advise(&self.finalists, &self.trials, &self.defaults);
     }
 
@@ -224,7 +233,7 @@ impl SweepResult {
     pub fn recommendation(&self) -> Option<(String, String)> {
         let advice = self.advice.as_ref()?;
         let mut properties = String::new();
-        if !advice.properties.is_empty() && self.defaults.combination.store_threads.is_none() {
+        if !advice.properties.is_empty() && self.defaults.store_threads.is_none() {
             properties.push_str(NO_STORE_COMMENT);
         }
         properties.extend(advice.properties.iter().map(|(key, value)| format!("{key}={value}\n")));
@@ -308,12 +317,9 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
             name_cpus(&plan.cpus.generator),
             name_cpus(&plan.cpus.of_broker(&plan.combinations[0]))
         ),
-        format!(
-            "By default, a broker with the whole host runs {}.",
-            format::quantity(plan.defaults.combination.shards, "shard")
-        ),
+        format!("By default, a broker with the whole host runs {}.", format::quantity(plan.defaults.shards, "shard")),
     ];
-    if let Some(threads) = plan.defaults.combination.store_threads {
+    if let Some(threads) = plan.defaults.store_threads {
         let threads = format::quantity(threads, "store thread");
         notes.push(format!("Followers' downloads need store threads too, so a tie goes to the default of {threads}."));
     }
@@ -340,7 +346,7 @@ pub(super) mod tests {
         RateStep { target_bytes_per_second, bytes_per_second: to_f64(target_bytes_per_second), p99_us: 0, is_steady }
     }
 
-    pub(in crate::sweep) fn busy(name: &str, utilization: f64) -> Option<BusyThread> {
+    fn busy(name: &str, utilization: f64) -> Option<BusyThread> {
         Some(BusyThread { name: name.to_owned(), utilization, waiting: 0.0 })
     }
 

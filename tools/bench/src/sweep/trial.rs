@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use sakia_admin::format;
 
 use super::broker::{Bucket, LocalBroker};
-use super::other_load::{CpuReading, is_distorting};
+use super::other_load::CpuReading;
 use super::plan::Plan;
 use super::result::Trial;
 use super::threads::{BusyThread, BusyTimes, ProcessIds};
@@ -49,7 +49,6 @@ pub(super) fn run(
     let is_due = || interrupt.load(Ordering::Relaxed) || Instant::now() + STOP_MARGIN >= deadline;
     trial.failure = measure(plan, bucket, &is_due, show, &mut trial).err().map(|error| error.to_string());
     trial.other_load = before.zip(CpuReading::take(&cpus)).map(|(before, after)| after.other_load_since(&before));
-    trial.has_other_load = trial.other_load.is_some_and(|load| is_distorting(load, cpus.len()));
     trial
 }
 
