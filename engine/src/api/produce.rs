@@ -238,11 +238,10 @@ pub(super) async fn start(
         Ok(view) => view,
         Err(error) => return ready(close(&request, error)),
     };
-    let metered = context.meter.begin_produce(&state.meter, zone, &request, &view).await;
+    let (metered, mut shape) = context.meter.begin_produce(&state.meter, zone, &request, &view).await;
     log_trailing_bytes(&request, view.trailing());
     let denied = authorize_produce(&context, &request, &view).await;
     let verification = verify(&context, &request, &view, &denied).await;
-    let mut shape = metered.empty_shape();
     let mut relayed = None;
     if zone == ZoneRelation::Same
         && verification.is_ok()

@@ -26,6 +26,9 @@ use crate::process::{Process, TempDir, check_interrupt, sync, wait_until, write_
 /// The topic configs that select the remote WAL. Topics without them use direct replication.
 pub(crate) const REMOTE_WAL: &[(&str, &str)] = &[("remote.wal.storage.enable", "true")];
 
+/// The broker config for long or fast loads through the remote WAL, because the bucket keeps its objects in memory.
+pub(crate) const SHORT_WAL_RETENTION: &str = "remote.wal.retention.ms=10000";
+
 const CONTROLLER_ID: usize = 0;
 /// The brokers count as idle if they use at most `IDLE_CORES` during one `IDLE_INTERVAL`.
 const IDLE_CORES: f64 = 0.1;
@@ -76,6 +79,11 @@ impl ClusterSpec {
     /// Describes brokers of either product that replicate directly.
     pub(crate) fn without_bucket(product: Product, brokers: usize, configs: &[&str]) -> Self {
         Self { product, brokers, bucket_get_latency: None, ..Self::sakia(configs) }
+    }
+
+    /// Describes one broker that has a CPU to itself.
+    pub(crate) fn pinned(product: Product, security: ClientSecurity, configs: &[&str], cpus: &CpuSets) -> Self {
+        Self { security, pinning: Some(cpus.clone()), ..Self::without_bucket(product, 1, configs) }
     }
 }
 

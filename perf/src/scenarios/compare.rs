@@ -11,7 +11,7 @@ use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
 use sakia_bench::workload::{Compression, Payload, Workload};
 
-use crate::cluster::{ClientSecurity, Cluster, ClusterSpec, Product, REMOTE_WAL, Topic};
+use crate::cluster::{ClientSecurity, Cluster, ClusterSpec, Product, REMOTE_WAL, SHORT_WAL_RETENTION, Topic};
 use crate::cpu::{CpuSets, pin_this_process};
 use crate::options::Options;
 use crate::payload::json_events;
@@ -29,7 +29,7 @@ enum Setup {
     Replicated,
 }
 
-/// The name of each workload file, its title in the results, and its clusters.
+/// The name of each workload, its title in the results, and its clusters. The name is that of its file, except for `tls`.
 const WORKLOADS: [(&str, &str, Setup); 11] = [
     ("large-batches", "1 MB batches", Setup::Single),
     ("default-batches", "16 KB batches", Setup::Single),
@@ -91,8 +91,8 @@ pub(crate) fn run(args: &CompareArgs, options: &Options) -> Result<Vec<RunResult
     let mut runs = Vec::new();
     for cases in selected.chunk_by(|one, next| one.2 == next.2) {
         let mut comparison = Comparison::start(options, cases[0].2, &cpus)?;
-        for (name, title, _) in cases {
-            let mut load = workload(name, options)?;
+        for (name, title, setup) in cases {
+            let mut load = workload(if *setup == Setup::SingleWithTls { "default-batches" } else { name }, options)?;
             if let Some(producer) = &mut load.producer {
                 load.duration = Duration::from_secs(options.full_or_quick(args.seconds, 1));
                 if producer.compression != Compression::None {
@@ -119,18 +119,13 @@ impl Comparison {
         let (kafka, sakia, systems) = if setup == Setup::Replicated {
             println!("starting two brokers of each product");
             pin_this_process(&cpus.all)?;
-            // The bucket keeps its objects in memory.
-            let sakia = ClusterSpec::sakia(&["remote.wal.retention.ms=10000"]);
+            let sakia = ClusterSpec::sakia(&[SHORT_WAL_RETENTION]);
             (ClusterSpec::without_bucket(Product::Kafka, 2, &[]), sakia, &[KAFKA, SAKIA, SAKIA_REMOTE_WAL][..])
         } else {
             println!("starting one broker of each product on CPU {}", cpus.broker);
             pin_this_process(&cpus.others)?;
             let security = if setup == Setup::SingleWithTls { ClientSecurity::Tls } else { ClientSecurity::Plaintext };
-            let spec = |product| ClusterSpec {
-                pinning: Some(cpus.clone()),
-                security,
-                ..ClusterSpec::without_bucket(product, 1, &[])
-            };
+            let spec = |product| ClusterSpec::pinned(product, security, &[], cpus);
             (spec(Product::Kafka), spec(Product::Sakia), &[KAFKA, SAKIA][..])
         };
         // Sakia starts first, so that a problem with it shows at once.

@@ -11,7 +11,7 @@ use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
 use sakia_bench::workload::Workload;
 
-use crate::cluster::{Cluster, ClusterSpec, REMOTE_WAL};
+use crate::cluster::{Cluster, ClusterSpec, REMOTE_WAL, SHORT_WAL_RETENTION};
 use crate::cpu::thread_seconds;
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -32,7 +32,7 @@ const BROKER_CONFIGS: &[&str] = &[
     "log.segment.bytes=67108864",
     "log.retention.bytes=134217728",
     "log.retention.check.interval.ms=2000",
-    "remote.wal.retention.ms=10000",
+    SHORT_WAL_RETENTION,
 ];
 
 /// The arguments of `e2e`.

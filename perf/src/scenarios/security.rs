@@ -53,10 +53,6 @@ pub(crate) fn run(args: &SecurityArgs, options: &Options) -> Result<Vec<RunResul
     Ok(runs)
 }
 
-fn pinned(product: Product, security: ClientSecurity, configs: &[&str], cpus: &CpuSets) -> ClusterSpec {
-    ClusterSpec { security, pinning: Some(cpus.clone()), ..ClusterSpec::without_bucket(product, 1, configs) }
-}
-
 /// Runs `produce` on a new topic, and then `fetch` if there is one. Returns those runs.
 fn run_turn(
     cluster: &mut Cluster,
@@ -76,7 +72,7 @@ fn run_turn(
 }
 
 fn compare_tls(options: &Options, cpus: &CpuSets) -> Result<Vec<RunResult>, BenchError> {
-    let start = |product| Cluster::start(&pinned(product, ClientSecurity::Tls, &[], cpus), options);
+    let start = |product| Cluster::start(&ClusterSpec::pinned(product, ClientSecurity::Tls, &[], cpus), options);
     let sakia = start(Product::Sakia)?;
     let mut kafka = start(Product::Kafka)?;
     warm_up_jit(&mut kafka, Duration::from_secs(45), options)?;
@@ -114,7 +110,8 @@ fn compare_acls(options: &Options, cpus: &CpuSets) -> Result<Vec<RunResult>, Ben
     // The nodes are anonymous on the controller's listener. The load generator has a user, which is not a super user.
     let authorizer =
         ["authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer", "super.users=User:ANONYMOUS"];
-    let start = |configs| Cluster::start(&pinned(Product::Sakia, ClientSecurity::Sasl, configs, cpus), options);
+    let start =
+        |configs| Cluster::start(&ClusterSpec::pinned(Product::Sakia, ClientSecurity::Sasl, configs, cpus), options);
     let mut clusters = [start(&[][..])?, start(&authorizer[..])?];
     create_acls(&clusters[1])?;
     let mut medians = Vec::new();

@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
 
-use crate::cluster::{Cluster, ClusterSpec, Product, REMOTE_WAL};
+use crate::cluster::{Cluster, ClusterSpec, Product, REMOTE_WAL, SHORT_WAL_RETENTION};
 use crate::options::Options;
 use crate::results::{latency_ms, print_run};
 use crate::runner::{measure, warm_up_jit, workload};
@@ -55,8 +55,7 @@ pub(crate) fn run(args: &SustainedArgs, options: &Options) -> Result<Vec<RunResu
             System::Kafka => ("Apache Kafka", direct(Product::Kafka), &[][..]),
             System::Sakia => ("Sakia", direct(Product::Sakia), &[][..]),
             System::RemoteWal => {
-                // The bucket keeps its objects in memory.
-                let spec = ClusterSpec::sakia(&[RETENTION_CHECK, "remote.wal.retention.ms=10000"]);
+                let spec = ClusterSpec::sakia(&[RETENTION_CHECK, SHORT_WAL_RETENTION]);
                 ("Sakia, remote WAL", ClusterSpec { brokers: BROKERS, ..spec }, REMOTE_WAL)
             }
         };

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{BYTES_PER_ELEMENT, Encode, Form, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
 
-/// The initial capacity for one tagged field and for all of a struct, which few exceed.
+/// The initial capacity of the buffers for tagged fields. Most fields fit, so the buffers rarely have to grow.
 const INITIAL_FIELD_BYTES: usize = 128;
 
 /// An encoder that appends fields to a buffer.

@@ -1,5 +1,6 @@
 //! Reads the CPU time of threads, processes and the host from `/proc`.
 
+use std::fmt::Display;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -35,9 +36,9 @@ pub struct ProcessTimes {
 }
 
 impl ProcessTimes {
-    /// Returns `None` if there is no such process.
-    pub fn read(pid: u32) -> Option<Self> {
-        Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    /// `process` is an ID or `self`. Returns `None` if there is no such process.
+    pub fn read(process: impl Display) -> Option<Self> {
+        Self::parse(&fs::read_to_string(format!("/proc/{process}/stat")).ok()?)
     }
 
     /// The name of a process can contain any character, so the fields are counted from its closing parenthesis.

@@ -3,12 +3,10 @@
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use sakia_bench::cpu_time::ProcessTimes;
 use sakia_metrics::{Counter, Gauge, Gauges, Registry, Unit, declare_metrics, metric};
 
 use crate::host::labeled_number;
-
-/// The length of a clock tick. `CLK_TCK` is 100 on all supported Linux systems.
-const TICK_MICROS: u64 = 10_000;
 
 declare_metrics! {
     struct ProcessMetrics {
@@ -50,8 +48,9 @@ impl ProcessMetrics {
     /// Updates the metrics. A value that cannot be read stays unchanged.
     fn read(&self) {
         let text = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-        if let Some(ticks) = cpu_ticks(&text("stat")) {
-            self.cpu.add((ticks * TICK_MICROS).saturating_sub(self.cpu.value()));
+        if let Some(times) = ProcessTimes::read("self") {
+            let micros = u64::try_from(times.own.as_micros()).unwrap_or(u64::MAX);
+            self.cpu.add(micros.saturating_sub(self.cpu.value()));
         }
         let status = text("status");
         let io = text("io");
@@ -77,23 +76,9 @@ impl ProcessMetrics {
     }
 }
 
-/// Returns the user and system time from `/proc/self/stat`. The process name in the second field may contain spaces and
-/// parentheses.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let mut fields = fields.split(' ').skip(11);
-    Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn process_name_does_not_shift_the_stat_fields() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 10 0 0 0 250 50 0 0 20 0 3 0 100 1000 20";
-        assert_eq!(cpu_ticks(stat), Some(300));
-    }
 
     #[test]
     fn keys_must_match_exactly() {

@@ -204,28 +204,24 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
         match either(&mut first.response, has_updates).await {
             Either::Left(response) => {
                 let session = connection.in_flight.pop_front().expect("a fetch was in flight").session;
-                match response {
-                    Ok(response) if response.error_code == ErrorCode::ClusterAuthorizationFailed.code() => {
-                        return SessionEnd::Denied;
-                    }
-                    Ok(response) => {
-                        fetcher.has_response.set(true);
-                        if !std::mem::replace(&mut is_established, true) {
-                            info!(leader = %fetcher.leader, "established replica fetch session");
-                        }
-                        let is_written_soon = has_few_records(&response);
-                        if let Err(error) = handle_response(fetcher, &session, response, &connection.peer).await {
-                            return SessionEnd::Failed(error);
-                        }
-                        if is_written_soon
-                            && connection.in_flight.is_empty()
-                            && timeout(MAX_REPORT_DELAY, fetcher.state_changed.wait()).await.is_ok()
-                        {
-                            wait_for_further_updates(fetcher).await;
-                        }
-                    }
+                let response = match response {
+                    Ok(response) => response,
                     Err(error) if is_established => return SessionEnd::Failed(error.into()),
                     Err(error) => return SessionEnd::Unreachable(error),
+                };
+                if response.error_code == ErrorCode::ClusterAuthorizationFailed.code() {
+                    return SessionEnd::Denied;
+                }
+                fetcher.has_response.set(true);
+                if !std::mem::replace(&mut is_established, true) {
+                    info!(leader = %fetcher.leader, "established replica fetch session");
+                }
+                let is_written_soon = has_few_records(&response);
+                if let Err(error) = handle_response(fetcher, &session, response, &connection.peer).await {
+                    return SessionEnd::Failed(error);
+                }
+                if is_written_soon && connection.in_flight.is_empty() {
+                    wait_for_writes(fetcher).await;
                 }
             }
             Either::Right(_) => {
@@ -243,6 +239,13 @@ fn has_few_records(response: &FetchResponse) -> bool {
     let entries = response.responses.iter().flat_map(|topic| &topic.partitions);
     let bytes: usize = entries.filter_map(|entry| entry.records.as_ref()).map(Bytes::len).sum();
     (1..JOURNAL_BYPASS_BYTES).contains(&bytes)
+}
+
+/// Waits briefly for the followers to write a response, so that the next fetch can report their new offsets.
+async fn wait_for_writes(fetcher: &Fetcher) {
+    if timeout(MAX_REPORT_DELAY, fetcher.state_changed.wait()).await.is_ok() {
+        wait_for_further_updates(fetcher).await;
+    }
 }
 
 /// Waits briefly for the updates that are about to follow the first one, so that one fetch reports all of them.

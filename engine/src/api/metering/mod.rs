@@ -69,11 +69,6 @@ pub(super) struct MeteredProduce {
 }
 
 impl MeteredProduce {
-    /// Returns the shape to which the batches of the request must be added.
-    pub(super) fn empty_shape(&self) -> RequestShape {
-        self.connection.detector.borrow().empty_shape()
-    }
-
     fn complete(self, shape: RequestShape, path: ReplicationPath) {
         let completed_at = now();
         let latency = completed_at - self.started_at;
@@ -102,21 +97,23 @@ impl ClientMeter {
         }
     }
 
-    /// Counts a produce request, which must still have its frame.
+    /// Counts a produce request, which must still have its frame. Also returns the shape to which its batches must be
+    /// added.
     pub(super) async fn begin_produce(
         &self,
         connection: &Rc<ConnectionMeter>,
         zone: ZoneRelation,
         request: &Request,
         view: &ProduceView,
-    ) -> MeteredProduce {
+    ) -> (MeteredProduce, RequestShape) {
         let produce = connection.begin_produce(zone, view.partition_count(), request.frame.len());
         self.traffic.record_produce(zone, request, view).await;
-        if produce.empty_shape().needs_direct_replication() {
+        let shape = connection.detector.borrow().empty_shape();
+        if shape.needs_direct_replication() {
             let recommended_batch_bytes = connection.detector.borrow().recommended_batch_bytes();
             self.traffic.record_direct(request, view, recommended_batch_bytes).await;
         }
-        produce
+        (produce, shape)
     }
 
     /// Counts the response to a produce request. `path` is the slowest one that the response has waited for.

@@ -76,7 +76,7 @@ impl LoadContext {
         Ok(Self {
             workload: workload.clone(),
             clock: Clock::new(),
-            control: Control { pace: Mutex::new(Pace::Sending(rate)), ..Control::default() },
+            control: Control::new(rate),
             cluster: Cluster::new(&bootstrap.addresses, &metadata, &partitions),
             connector,
             pauses: Mutex::default(),
@@ -126,14 +126,7 @@ pub(super) enum Pace {
     Draining,
 }
 
-impl Default for Pace {
-    fn default() -> Self {
-        Self::Sending(None)
-    }
-}
-
 /// The state that controls the clients, and their status. Tasks poll it, so that no thread wakes another's executor.
-#[derive(Default)]
 pub(super) struct Control {
     phase: AtomicU8,
     pace: Mutex<Pace>,
@@ -146,6 +139,19 @@ pub(super) struct Control {
 }
 
 impl Control {
+    /// `rate` is that of [`Pace::Sending`].
+    fn new(rate: Option<u64>) -> Self {
+        Self {
+            phase: AtomicU8::new(Phase::Connecting as u8),
+            pace: Mutex::new(Pace::Sending(rate)),
+            pace_version: AtomicU64::new(0),
+            ready: AtomicUsize::new(0),
+            drained: AtomicUsize::new(0),
+            failure: OnceLock::new(),
+            warnings: Mutex::default(),
+        }
+    }
+
     pub(super) fn phase(&self) -> Phase {
         Phase::ALL[usize::from(self.phase.load(Ordering::Acquire))]
     }

@@ -302,8 +302,8 @@ fn find_max(
     } else {
         RateSearch::new(unthrottled_rate, p99_limit)
     };
-    // The limits of the generator at the unthrottled rate, or at the last rate if that is lower and not steady.
-    let mut limits = bottleneck::warnings(sampler.workload, &unthrottled.phase, sampler.timeline.lowest_latency_us);
+    let unthrottled_limits =
+        bottleneck::warnings(sampler.workload, &unthrottled.phase, sampler.timeline.lowest_latency_us);
     let mut saturation = None;
     let mut best = unthrottled;
     let mut has_steady_rate = false;
@@ -345,14 +345,14 @@ fn find_max(
     } else if !has_steady_rate {
         result.warnings.push(format!("No rate met the p99 limit of {limit}. The summary shows the lowest rate tried."));
     } else if bottleneck::saturation(sampler.workload, &best.phase).is_none() {
-        // Otherwise the result gets a warning of its own.
-        let last_step = result.rate_steps.last();
-        if let Some(step) = last_step.filter(|step| !step.is_steady && step.target_bytes_per_second < unthrottled_rate)
-        {
-            let rate = format::byte_rate(to_f64(step.target_bytes_per_second));
-            limits = Vec::from_iter(saturation.map(|warning| format!("At {rate}, which was not steady: {warning}")));
+        // The generator kept up with the result, but it may be the reason why the search got no higher.
+        match result.rate_steps.last() {
+            Some(step) if !step.is_steady && step.target_bytes_per_second < unthrottled_rate => {
+                let rate = format::byte_rate(to_f64(step.target_bytes_per_second));
+                result.warnings.extend(saturation.map(|warning| format!("At {rate}, which was not steady: {warning}")));
+            }
+            _ => result.warnings.extend(unthrottled_limits),
         }
-        result.warnings.extend(limits);
     }
     Ok(best)
 }

@@ -172,9 +172,9 @@ mod tests {
     use crate::sweep::result::tests::{step, trial};
     use crate::sweep::threads::BusyThread;
 
-    const DEFAULTS: Combination = Combination { shards: 8, is_pinned: true, store_threads: None, shares_cpus: false };
+    const DEFAULTS: Combination = Combination { shards: 8, is_pinned: true, store_threads: None };
 
-    /// Returns the trials of numbers of shards with their rates in each round.
+    /// Each element of `rates` has a number of shards, and the MB/s that it reaches in each round.
     fn trials(rates: &[(usize, &[u32])]) -> Vec<Trial> {
         let mut trials = Vec::new();
         for &(shards, rates) in rates {

@@ -126,7 +126,7 @@ impl LocalBroker {
         for variable in &plan.host.config_variables {
             server.env_remove(variable);
         }
-        let broker = Process::start("broker", server, &plan.cpus.of_broker(combination), &dirs)?;
+        let broker = Process::start("broker", server, &plan.broker_cpus(), &dirs)?;
         let mut started = Self { broker, bucket: bundled, _dirs: dirs, port, http_port };
         move_to(&plan.cpus.generator)?;
         while !started.is_ready() {

@@ -29,8 +29,8 @@ const INHERITED_WAL_KEYS: &str = "remote.wal.compression. remote.wal.log.manager
 
 /// The time that a trial needs to start and to clean up.
 const TRIAL_OVERHEAD: Duration = Duration::from_secs(4);
-/// The number of rates for which a trial has time. That suffices for most results above half the unthrottled rate, and
-/// the time that such a trial leaves goes to the later ones.
+/// The number of rates that the budget allows per trial on average. Most searches need fewer, and leave their remaining
+/// time to later trials.
 const STEPS_PER_TRIAL: u32 = 12;
 /// The bounds of the time per rate, including the warm-up.
 const STEP_MIN: Duration = Duration::from_secs(1);
@@ -47,8 +47,6 @@ pub(super) struct Combination {
     pub(super) is_pinned: bool,
     /// `None` if nothing is uploaded.
     pub(super) store_threads: Option<usize>,
-    /// Whether the broker also gets the CPUs of the load generator, because some trial of the sweep needs them.
-    pub(super) shares_cpus: bool,
 }
 
 impl Combination {
@@ -90,7 +88,7 @@ impl fmt::Display for Combination {
 /// The division of the CPUs between the broker and the load generator, which also hosts the bundled bucket.
 pub(super) struct CpuDivision {
     all: CpuTopology,
-    pub(super) broker: CpuList,
+    broker: CpuList,
     pub(super) generator: CpuList,
 }
 
@@ -104,11 +102,6 @@ impl CpuDivision {
         };
         let broker = if cores.len() > 1 { cpus_where(false) } else { all.online() };
         Self { all: all.clone(), broker, generator: cpus_where(true) }
-    }
-
-    /// Returns the affinity mask of a trial's broker.
-    pub(super) fn of_broker(&self, combination: &Combination) -> CpuList {
-        if combination.shares_cpus { self.all.online() } else { self.broker.clone() }
     }
 
     /// Returns whether a broker can run, and pin its shards if it is to, without the CPUs of the generator.
@@ -131,6 +124,9 @@ impl CpuDivision {
 pub(super) struct Plan {
     pub(super) host: Host,
     pub(super) cpus: CpuDivision,
+    /// Whether the broker also gets the CPUs of the load generator. Trials are comparable only on the same CPUs, so this
+    /// applies to all of them if one needs it.
+    pub(super) shares_cpus: bool,
     pub(super) combinations: Vec<Combination>,
     /// The reason why a broker on this host would not pin the first combination that was left out.
     pub(super) pinning_obstacle: Option<UnpinnedReason>,
@@ -167,22 +163,23 @@ impl Plan {
         };
 
         let store_threads = args.uploads().then_some(defaults.wal.store_threads);
-        let pinned = Combination { shards: defaults.shards, is_pinned: true, store_threads, shares_cpus: false };
+        let pinned = Combination { shards: defaults.shards, is_pinned: true, store_threads };
         let is_pinned = cpus.find_pinning_obstacle(&config_of(&pinned)?, &host.cpus.online()).is_none();
         let default_combination = Combination { is_pinned, ..pinned };
 
         let mut combinations = Vec::new();
+        let mut shares_cpus = false;
         let mut pinning_obstacle = None;
         for combination in candidates(args, defaults.shards, fitting_shards, defaults.wal.store_threads) {
             let config = config_of(&combination)?;
             match cpus.find_pinning_obstacle(&config, &host.cpus.online()) {
-                None => combinations.push(Combination { shares_cpus: !cpus.can_separate(&config), ..combination }),
+                None => {
+                    shares_cpus |= !cpus.can_separate(&config);
+                    combinations.push(combination);
+                }
                 Some(reason) => pinning_obstacle = pinning_obstacle.or(Some(reason)),
             }
         }
-        // Trials are comparable only on the same CPUs.
-        let shares_cpus = combinations.iter().any(|combination| combination.shares_cpus);
-        combinations.iter_mut().for_each(|combination| combination.shares_cpus = shares_cpus);
         let Some(shards_max) = combinations.iter().map(|combination| combination.shards).max() else {
             let reason = pinning_obstacle.expect("only an obstacle to pinning leaves out a combination");
             return Err(BenchError::Invalid(format!("--pinning on is impossible, because {reason}")));
@@ -208,6 +205,7 @@ impl Plan {
         Ok(Self {
             host,
             cpus,
+            shares_cpus,
             combinations,
             pinning_obstacle,
             defaults: default_combination,
@@ -218,6 +216,11 @@ impl Plan {
             properties,
             ignored_keys: ignored.into_keys().collect(),
         })
+    }
+
+    /// Returns the affinity mask of the trials' brokers.
+    pub(super) fn broker_cpus(&self) -> CpuList {
+        if self.shares_cpus { self.cpus.all.online() } else { self.cpus.broker.clone() }
     }
 }
 
@@ -273,7 +276,6 @@ fn candidates(
                 shards,
                 is_pinned,
                 store_threads,
-                shares_cpus: false,
             }));
         }
     }
@@ -386,7 +388,7 @@ pub(super) mod tests {
 
     /// Describes each trial, with the affinity mask of its broker.
     fn trials(plan: &Plan) -> Vec<String> {
-        let describe = |combination| format!("{combination} on {}", plan.cpus.of_broker(combination));
+        let describe = |combination| format!("{combination} on {}", plan.broker_cpus());
         plan.combinations.iter().map(describe).collect()
     }
 
@@ -432,7 +434,7 @@ pub(super) mod tests {
         assert_eq!(trials(&smt), expected);
         let unpinned = plan(4, 8, "--shards 5 --store-threads 2 --pinning off");
         assert_eq!(trials(&unpinned), ["5 shards, not pinned, 2 store threads on 0-2,4-6"]);
-        assert!(plan(1, 2, "").combinations.iter().all(|combination| combination.shares_cpus));
+        assert!(plan(1, 2, "").shares_cpus);
     }
 
     #[test]

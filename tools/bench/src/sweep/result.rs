@@ -107,7 +107,7 @@ impl Trial {
         self.other_load.is_some_and(|load| load > OTHER_LOAD_MAX)
     }
 
-    /// Returns whether the busiest thread often waited for a CPU at the limit that the trial found.
+    /// Returns whether a lack of CPUs may have limited the rate, because the busiest thread often waited for one.
     pub(super) fn is_starved(&self) -> bool {
         self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved)
     }
@@ -155,7 +155,6 @@ impl Trial {
 
     /// Returns the reasons to distrust the rate.
     fn caveats(&self) -> impl Iterator<Item = &str> {
-        const SHARED: &str = "The broker shared CPUs with the load generator, so it may be able to do more.";
         const OUT_OF_TIME: &str = "The search ran out of time, so a higher steady rate may exist.";
         const MAX_BYTES: &str = "The search reached --max-bytes, so a higher steady rate may exist.";
         const GENERATOR: &str = "The load generator was saturated, so the broker may be able to do more.";
@@ -164,7 +163,6 @@ impl Trial {
         const OTHER_LOAD: &str = "Other programs, or other guests of the hypervisor, took much of the CPU time.";
         let caveats = [
             (self.has_other_load(), OTHER_LOAD),
-            (self.combination.shares_cpus && self.failure.is_none(), SHARED),
             (self.is_starved(), STARVED),
             (self.early_end == Some(EarlyEnd::Interrupted), OUT_OF_TIME),
             (self.early_end == Some(EarlyEnd::ByteLimit), MAX_BYTES),
@@ -315,10 +313,13 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
         format!(
             "The load generator ran on {}. The broker ran on {}.",
             name_cpus(&plan.cpus.generator),
-            name_cpus(&plan.cpus.of_broker(&plan.combinations[0]))
+            name_cpus(&plan.broker_cpus())
         ),
         format!("By default, a broker with the whole host runs {}.", format::quantity(plan.defaults.shards, "shard")),
     ];
+    if plan.shares_cpus {
+        notes.push("The broker shared CPUs with the load generator, so it may be able to do more.".to_owned());
+    }
     if let Some(threads) = plan.defaults.store_threads {
         let threads = format::quantity(threads, "store thread");
         notes.push(format!("Followers' downloads need store threads too, so a tie goes to the default of {threads}."));
