@@ -29,7 +29,7 @@ const DISK_BYTES: u64 = 4 << 20;
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let (_world, machine, journal) = killed_broker();
     let mut content = machine.disk().content(journal).unwrap();
-    // The last record ends with a few zeros of its own.
+    // The last record ends with fewer than 16 zeros of its own.
     content.truncate(content.iter().rposition(|byte| *byte != 0).unwrap() + 16);
     vec![content]
 }

@@ -23,8 +23,8 @@ const CLUSTER_ID: &str = "c2FraWEtcGVyZi1rYWZrYQ";
 
 /// The configs that differ from Kafka's defaults.
 ///
-/// The first two free the disk space of a deleted topic promptly. The delay is also the interval at which Kafka looks for
-/// such topics, so a much shorter one would cost it CPU time.
+/// The first two free the disk space of a deleted topic promptly. The delay is also the interval at which Kafka looks
+/// for such topics, so a much shorter one would cost it CPU time.
 ///
 /// The third stops an idle controller from syncing its log twice a second. Each sync flushes the cache of the whole
 /// drive, which would stall the brokers' writes.

@@ -29,7 +29,8 @@ enum Setup {
     Replicated,
 }
 
-/// The name of each workload, its title in the results, and its clusters. The name is that of its file, except for `tls`.
+/// The name of each workload, its title in the results, and its clusters. A workload's file has its name, except
+/// that `tls` uses `default-batches`.
 const WORKLOADS: [(&str, &str, Setup); 11] = [
     ("large-batches", "1 MB batches", Setup::Single),
     ("default-batches", "16 KB batches", Setup::Single),

@@ -2,7 +2,10 @@
 //!
 //! The first round measures every combination once. The finalists then take turns in further rounds, so that a change
 //! in the host's speed affects them alike. The *baseline* is the combination that is closest to the broker's defaults.
-//! It is always a finalist, and the advice departs from it only if every trial supports that.
+//! It is always a finalist.
+//!
+//! A finalist is *chosen* if it beats every combination that is closer to the defaults, and ties with or beats all the
+//! others. A win needs a larger margin than a tie allows, so noise must bridge that gap before two sweeps can disagree.
 //!
 //! The default shards compete with the load generator for CPUs, which they would not on a dedicated host. If that has
 //! slowed the baseline down, another combination may be faster only because it avoids those CPUs.
@@ -18,8 +21,10 @@ use super::result::Trial;
 pub(super) const ROUNDS: usize = 3;
 pub(super) const FINALISTS_MAX: usize = 3;
 
-/// A rate is clearly higher than another if it exceeds it by more than this fraction. Each search is precise to 5%.
-const MARGIN: f64 = 0.1;
+/// A rate that exceeds another by at most this fraction is a tie. Each search is precise to 5%.
+const TIE_MARGIN: f64 = 0.1;
+/// A rate that exceeds another by more than this fraction is a win.
+const WIN_MARGIN: f64 = 0.2;
 
 /// The trials of one combination. Rates are in bytes per second, and 0 for a trial without a steady rate.
 #[derive(Serialize)]
@@ -30,16 +35,12 @@ pub(super) struct Finalist {
     pub(super) lowest: f64,
     pub(super) median: f64,
     pub(super) highest: f64,
-    /// The highest rate that a trial leaves possible. It exceeds `highest` if a search was incomplete.
-    #[serde(skip)]
-    upper_bound: f64,
 }
 
 impl Finalist {
     /// `combination` must have a trial.
     fn new(combination: Combination, all_trials: &[Trial]) -> Self {
-        let trials = || trials_of(combination, all_trials);
-        let mut rates: Vec<f64> = trials().map(|trial| trial.rate().unwrap_or(0.0)).collect();
+        let mut rates: Vec<f64> = trials_of(combination, all_trials).map(|trial| trial.rate().unwrap_or(0.0)).collect();
         rates.sort_by(f64::total_cmp);
         Self {
             combination,
@@ -47,7 +48,6 @@ impl Finalist {
             lowest: rates[0],
             median: rates[rates.len() / 2],
             highest: rates[rates.len() - 1],
-            upper_bound: trials().map(Trial::upper_bound).fold(0.0, f64::max),
         }
     }
 
@@ -63,11 +63,11 @@ fn trials_of(combination: Combination, trials: &[Trial]) -> impl Iterator<Item =
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Verdict {
-    /// Another combination was clearly faster than the baseline in every trial.
+    /// Another combination than the baseline was chosen.
     Change,
-    /// No other combination was clearly faster.
+    /// The baseline was chosen.
     Keep,
-    /// The trials support neither conclusion.
+    /// None was chosen, or the trials were disturbed.
     Inconclusive,
 }
 
@@ -90,7 +90,7 @@ pub(super) fn finalists(trials: &[Trial], defaults: &Combination) -> Vec<Finalis
     let mut chosen = vec![others.remove(0)];
     others.retain(|trial| trial.rate().is_some());
     while chosen.len() < FINALISTS_MAX
-        && let Some(position) = first_of_fastest(&others, |trial| trial.rate().unwrap_or(0.0))
+        && let Some(position) = first_of_fastest(&others)
     {
         chosen.push(others.remove(position));
     }
@@ -98,15 +98,24 @@ pub(super) fn finalists(trials: &[Trial], defaults: &Combination) -> Vec<Finalis
     chosen.into_iter().map(|trial| Finalist::new(trial.combination, trials)).collect()
 }
 
-/// Returns the position of the first item that no other is clearly faster than. With items in the order of their
-/// distance from the defaults, noise therefore does not decide a tie.
-fn first_of_fastest<T>(items: &[T], rate: impl Fn(&T) -> f64) -> Option<usize> {
-    let highest = items.iter().map(&rate).fold(0.0, f64::max);
-    items.iter().position(|item| !is_clearly_higher(highest, rate(item)))
+/// Returns the position of the first trial that ties with the fastest. With trials in the order of their distance from
+/// the defaults, noise therefore does not decide a tie.
+fn first_of_fastest(trials: &[&Trial]) -> Option<usize> {
+    let rate = |trial: &&Trial| trial.rate().unwrap_or(0.0);
+    let highest = trials.iter().map(rate).fold(0.0, f64::max);
+    trials.iter().position(|trial| highest <= rate(trial) * (1.0 + TIE_MARGIN))
 }
 
-fn is_clearly_higher(rate: f64, other: f64) -> bool {
-    rate > other * (1.0 + MARGIN)
+/// Returns whether `finalist` beats the trials that are closer to the defaults, and is not slower than the others.
+fn is_chosen(finalist: &Finalist, trials: &[&Trial], defaults: &Combination) -> bool {
+    let distance = finalist.combination.distance_from(defaults);
+    trials.iter().filter(|trial| trial.combination != finalist.combination).all(|trial| {
+        if trial.combination.distance_from(defaults) < distance {
+            finalist.lowest > trial.upper_bound() * (1.0 + WIN_MARGIN)
+        } else {
+            trial.upper_bound() <= finalist.median * (1.0 + TIE_MARGIN)
+        }
+    })
 }
 
 /// Returns the advice, or `None` if no trial has found a rate. `finalists` are those of [`finalists`].
@@ -117,7 +126,6 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
     let (baseline, challengers) = finalists.split_first()?;
     let is_default = baseline.combination.distance_from(defaults) == Default::default();
     let baseline_name = if is_default { "the defaults".to_owned() } else { format!("[{}]", baseline.combination) };
-    let margin = format::percent(MARGIN);
     let inconclusive = |reason: &str| {
         let text = format!("The sweep cannot tell, so keep the defaults. {reason}");
         Some(Advice { verdict: Verdict::Inconclusive, text, properties: Properties::new() })
@@ -129,40 +137,45 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
     if challengers.is_empty() || finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
         return inconclusive("It has not compared two combinations in all rounds.");
     }
-    let baseline_trials = || trials_of(baseline.combination, trials);
-    let winners: Vec<&Finalist> =
-        challengers.iter().filter(|finalist| is_clearly_higher(finalist.lowest, baseline.upper_bound)).collect();
-    if let Some(position) = first_of_fastest(&winners, |finalist| finalist.median) {
-        let winner = winners[position];
-        if baseline_trials().any(Trial::is_starved) {
-            return inconclusive(&format!(
-                "[{}] was faster, but the threads of {baseline_name} waited for CPUs that the load generator or other \
-                 programs were using. Compare them with `sakia bench` from another host.",
-                winner.combination
-            ));
-        }
-        let text = format!(
-            "Use [{}]. It reached {}, and {baseline_name} {}.",
-            winner.combination,
-            winner.range(),
-            baseline.range()
-        );
-        return Some(Advice { verdict: Verdict::Change, text, properties: winner.combination.properties() });
+    let is_finalist = |trial: &Trial| finalists.iter().any(|finalist| finalist.combination == trial.combination);
+    if trials.iter().any(|trial| trial.failure.is_some() && is_finalist(trial)) {
+        return inconclusive("A trial of a finalist failed.");
     }
-    if baseline_trials().all(|trial| trial.is_limited_by_generator() && !trial.is_starved()) {
-        return inconclusive(
-            "The load generator was the limit. Raise --threads, or use a workload that costs it less.",
-        );
-    }
-    if challengers.iter().any(|finalist| is_clearly_higher(finalist.upper_bound, baseline.median)) {
+    let completed: Vec<&Trial> = trials.iter().filter(|trial| trial.failure.is_none()).collect();
+    let Some(chosen) = finalists.iter().find(|finalist| is_chosen(finalist, &completed, defaults)) else {
         return inconclusive(&format!(
-            "Another combination may be more than {margin} faster than {baseline_name}, but not every trial shows \
-             that. Raise --budget."
+            "Another combination may be faster than {baseline_name}, but none won clearly. Longer trials are more \
+             precise, so raise --budget."
+        ));
+    };
+
+    let mut baseline_trials = trials_of(baseline.combination, trials);
+    if chosen.combination == baseline.combination {
+        if baseline_trials.all(|trial| trial.is_limited_by_generator() || trial.is_limited_by_bucket()) {
+            return inconclusive(
+                "The load generator or the bundled bucket was the limit. Compare the settings with `sakia bench` from \
+                 another host.",
+            );
+        }
+        let margin = format::percent(TIE_MARGIN);
+        let text = format!("Keep {baseline_name}, which reached {}. Nothing was {margin} faster.", baseline.range());
+        let properties = if is_default { Properties::new() } else { baseline.combination.properties() };
+        return Some(Advice { verdict: Verdict::Keep, text, properties });
+    }
+    if baseline_trials.any(|trial| trial.busiest_thread.as_ref().is_some_and(|thread| thread.waiting > TIE_MARGIN)) {
+        return inconclusive(&format!(
+            "[{}] was faster, but with {baseline_name}, the broker and the load generator competed for CPUs. Compare \
+             them with `sakia bench` from another host.",
+            chosen.combination
         ));
     }
-    let text = format!("Keep {baseline_name}, which reached {}. No finalist was {margin} faster.", baseline.range());
-    let properties = if is_default { Properties::new() } else { baseline.combination.properties() };
-    Some(Advice { verdict: Verdict::Keep, text, properties })
+    let text = format!(
+        "Use [{}]. It reached {}, and {baseline_name} {}.",
+        chosen.combination,
+        chosen.range(),
+        baseline.range()
+    );
+    Some(Advice { verdict: Verdict::Change, text, properties: chosen.combination.properties() })
 }
 
 #[cfg(test)]
@@ -207,9 +220,9 @@ mod tests {
     #[test]
     fn change_needs_a_clear_win_in_every_trial() {
         let against_defaults = |rates: &[u32]| advice(&trials(&[(4, rates), (8, &[100, 96, 104])]));
-        assert_eq!(against_defaults(&[120, 130, 116]), (Verdict::Change, Some(4)));
+        assert_eq!(against_defaults(&[128, 140, 126]), (Verdict::Change, Some(4)));
         assert_eq!(against_defaults(&[109, 90, 108]), (Verdict::Keep, None));
-        for noisy in [&[246, 498, 85][..], &[120, 130, 110], &[200, 200, 0], &[200, 200]] {
+        for noisy in [&[246, 498, 85][..], &[130, 140, 120], &[111, 112, 111], &[200, 200, 0], &[200, 200]] {
             assert_eq!(against_defaults(noisy), (Verdict::Inconclusive, None), "{noisy:?}");
         }
     }
@@ -217,7 +230,24 @@ mod tests {
     #[test]
     fn tie_between_two_winners_goes_to_the_one_closer_to_the_defaults() {
         let winner = |rate| advice(&trials(&[(2, &[rate; 3]), (4, &[200; 3]), (8, &[100; 3])])).1;
-        assert_eq!([215, 230].map(winner), [Some(4), Some(2)]);
+        assert_eq!([215, 230, 245].map(winner), [Some(4), None, Some(2)]);
+    }
+
+    #[test]
+    fn one_slow_trial_of_the_best_combination_does_not_make_another_win() {
+        let trials = trials(&[(2, &[300, 90, 300]), (4, &[200; 3]), (8, &[100; 3])]);
+        assert_eq!(advice(&trials).0, Verdict::Inconclusive);
+    }
+
+    #[test]
+    fn combination_that_left_after_the_first_round_counts_unless_it_failed() {
+        let with_first_round = |rate| trials(&[(1, &[rate]), (4, &[105; 3]), (6, &[106; 3]), (8, &[100; 3])]);
+        assert_eq!(advice(&with_first_round(115)).0, Verdict::Inconclusive);
+        assert_eq!(advice(&with_first_round(0)).0, Verdict::Keep);
+        let mut unfinished = with_first_round(50);
+        assert_eq!(advice(&unfinished).0, Verdict::Keep);
+        unfinished[0].early_end = Some(EarlyEnd::Interrupted);
+        assert_eq!(advice(&unfinished).0, Verdict::Inconclusive);
     }
 
     #[test]
@@ -242,17 +272,19 @@ mod tests {
     #[test]
     fn fewer_shards_do_not_win_by_leaving_cpus_to_the_generator() {
         let mut win = trials(&[(8, &[100; 3]), (6, &[150; 3])]);
-        for (waiting, expected) in [(0.05, (Verdict::Change, Some(6))), (0.4, (Verdict::Inconclusive, None))] {
+        for (waiting, expected) in [(0.05, (Verdict::Change, Some(6))), (0.2, (Verdict::Inconclusive, None))] {
             win[1].busiest_thread = saturated("shard-7", waiting);
             assert_eq!(advice(&win), expected);
         }
     }
 
     #[test]
-    fn tie_at_the_limit_of_the_generator_is_inconclusive() {
+    fn tie_at_the_limit_of_the_generator_or_the_bucket_is_inconclusive() {
         let mut tie = trials(&[(4, &[100; 3]), (8, &[100; 3])]);
         assert_eq!(advice(&tie).0, Verdict::Keep);
-        tie.iter_mut().for_each(|trial| trial.busiest_thread = saturated("load generator", 0.0));
-        assert_eq!(advice(&tie).0, Verdict::Inconclusive);
+        for (name, waiting) in [("load generator", 0.0), ("load generator", 0.4), ("bundled bucket", 0.0)] {
+            tie.iter_mut().for_each(|trial| trial.busiest_thread = saturated(name, waiting));
+            assert_eq!(advice(&tie).0, Verdict::Inconclusive, "{name}");
+        }
     }
 }

@@ -124,8 +124,8 @@ impl CpuDivision {
 pub(super) struct Plan {
     pub(super) host: Host,
     pub(super) cpus: CpuDivision,
-    /// Whether the broker also gets the CPUs of the load generator. Trials are comparable only on the same CPUs, so this
-    /// applies to all of them if one needs it.
+    /// Whether the broker also gets the CPUs of the load generator. Trials are comparable only on the same CPUs, so
+    /// this applies to all of them if one needs it.
     pub(super) shares_cpus: bool,
     pub(super) combinations: Vec<Combination>,
     /// The reason why a broker on this host would not pin the first combination that was left out.

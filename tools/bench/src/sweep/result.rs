@@ -108,7 +108,7 @@ impl Trial {
     }
 
     /// Returns whether a lack of CPUs may have limited the rate, because the busiest thread often waited for one.
-    pub(super) fn is_starved(&self) -> bool {
+    fn is_starved(&self) -> bool {
         self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved)
     }
 
@@ -119,6 +119,10 @@ impl Trial {
 
     pub(super) fn is_limited_by_generator(&self) -> bool {
         self.is_limited_by("load generator")
+    }
+
+    pub(super) fn is_limited_by_bucket(&self) -> bool {
+        self.is_limited_by("bundled bucket")
     }
 
     pub(super) fn outcome(&self) -> String {
@@ -167,7 +171,7 @@ impl Trial {
             (self.early_end == Some(EarlyEnd::Interrupted), OUT_OF_TIME),
             (self.early_end == Some(EarlyEnd::ByteLimit), MAX_BYTES),
             (self.is_limited_by_generator(), GENERATOR),
-            (self.is_limited_by("bundled bucket"), BUCKET),
+            (self.is_limited_by_bucket(), BUCKET),
         ];
         let caveats = caveats.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text);
         caveats.chain(self.warnings.iter().map(String::as_str))

@@ -141,7 +141,7 @@ def verify_store(cluster, *args):
 def test_unusual_client_ids_become_valid_labels(cluster):
     cost_attribution.fetch_with_unusual_client_ids(cluster, 2)
     exposition = cluster.scrape(2)
-    # The throughput gauges also name the producers that filled the topics, and the brokers' readers of tier metadata.
+    # The client and producer gauges also name the producers that filled the topics, and the readers of tier metadata.
     others = r'(?m)^sakia_(client_\w+_per_second|producer_\w+)\{.*client_id="(rdkafka|tier-\d+)".*\n'
     assert client_id_labels(re.sub(others, "", exposition)) == set(cost_attribution.UNUSUAL_CLIENT_IDS.values())
     assert_passes_promtool(exposition)
