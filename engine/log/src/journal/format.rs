@@ -94,7 +94,7 @@ impl RecordBuilder {
 
     /// Completes the record and begins the next one. Returns the bytes to write at `position`, and the record's size.
     ///
-    /// If the record is the first to reach its last block, zeros follow it up to the end of that block, and later records
+    /// If the record is the first to reach its last block, zeros follow it to the end of that block, and later records
     /// overwrite them. To write only a part of an evicted page, the kernel would first read it, which stalls the shard.
     pub(super) fn finish(&mut self, header: RecordHeader, position: usize) -> (Bytes, usize) {
         self.reserve_header();

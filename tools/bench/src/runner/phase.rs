@@ -61,8 +61,8 @@ impl Phase {
         per_second(self.produced.bytes, self.elapsed)
     }
 
-    /// Returns the produced bytes per second of the median interval, which a pause hardly changes, or the mean if that is
-    /// higher. The median is too low if an interval has only one or two large requests.
+    /// Returns the produced bytes per second of the median interval, which a pause hardly changes, or the mean if that
+    /// is higher. The median is too low if an interval has only one or two large requests.
     pub(super) fn undisturbed_produced_per_second(&self) -> f64 {
         let mut rates = self.produce_rates.clone();
         rates.sort_by(f64::total_cmp);

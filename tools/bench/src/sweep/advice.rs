@@ -25,6 +25,10 @@ pub(super) const FINALISTS_MAX: usize = 3;
 const TIE_MARGIN: f64 = 0.1;
 /// A rate that exceeds another by more than this fraction is a win.
 const WIN_MARGIN: f64 = 0.2;
+/// If the busiest thread waits for a CPU for more than this fraction of a trial, that can explain a loss.
+const CPU_WAIT_MAX: f64 = 0.1;
+
+const USE_ANOTHER_HOST: &str = "Compare the settings with `sakia bench` from another host.";
 
 /// The trials of one combination. Rates are in bytes per second, and 0 for a trial without a steady rate.
 #[derive(Serialize)]
@@ -49,6 +53,10 @@ impl Finalist {
             median: rates[rates.len() / 2],
             highest: rates[rates.len() - 1],
         }
+    }
+
+    fn beats(&self, trial: &Trial) -> bool {
+        self.lowest > trial.upper_bound() * (1.0 + WIN_MARGIN)
     }
 
     pub(super) fn range(&self) -> String {
@@ -107,15 +115,28 @@ fn first_of_fastest(trials: &[&Trial]) -> Option<usize> {
 }
 
 /// Returns whether `finalist` beats the trials that are closer to the defaults, and is not slower than the others.
-fn is_chosen(finalist: &Finalist, trials: &[&Trial], defaults: &Combination) -> bool {
+fn is_chosen(finalist: &Finalist, trials: &[Trial], defaults: &Combination) -> bool {
     let distance = finalist.combination.distance_from(defaults);
     trials.iter().filter(|trial| trial.combination != finalist.combination).all(|trial| {
         if trial.combination.distance_from(defaults) < distance {
-            finalist.lowest > trial.upper_bound() * (1.0 + WIN_MARGIN)
+            finalist.beats(trial)
         } else {
             trial.upper_bound() <= finalist.median * (1.0 + TIE_MARGIN)
         }
     })
+}
+
+/// Returns why the trials allow no advice, whatever their rates.
+fn find_disturbance(finalists: &[Finalist], trials: &[Trial]) -> Option<&'static str> {
+    if trials.iter().any(Trial::has_other_load) {
+        Some("Other programs were using the CPUs. Repeat it on an idle host.")
+    } else if trials.iter().any(|trial| trial.failure.is_some()) {
+        Some("A trial failed. Repeat it after fixing the cause, or without that combination.")
+    } else if finalists.len() < 2 || finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
+        Some("It has not compared two combinations in all rounds. Give it at least two, and let it finish.")
+    } else {
+        None
+    }
 }
 
 /// Returns the advice, or `None` if no trial has found a rate. `finalists` are those of [`finalists`].
@@ -124,51 +145,46 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
         return None;
     }
     let (baseline, challengers) = finalists.split_first()?;
-    let is_default = baseline.combination.distance_from(defaults) == Default::default();
+    let baseline_trials = || trials_of(baseline.combination, trials);
+    let is_default = baseline.combination == *defaults;
     let baseline_name = if is_default { "the defaults".to_owned() } else { format!("[{}]", baseline.combination) };
-    let inconclusive = |reason: &str| {
-        let text = format!("The sweep cannot tell, so keep the defaults. {reason}");
-        Some(Advice { verdict: Verdict::Inconclusive, text, properties: Properties::new() })
-    };
+    let inconclusive =
+        |text: String| Some(Advice { verdict: Verdict::Inconclusive, text, properties: Properties::new() });
+    let cannot_tell = |reason: &str| inconclusive(format!("The sweep cannot tell, so keep the defaults. {reason}"));
+    if let Some(reason) = find_disturbance(finalists, trials) {
+        return cannot_tell(reason);
+    }
 
-    if trials.iter().any(Trial::has_other_load) {
-        return inconclusive("Other programs were using the CPUs. Repeat it on an idle host.");
-    }
-    if challengers.is_empty() || finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
-        return inconclusive("It has not compared two combinations in all rounds.");
-    }
-    let is_finalist = |trial: &Trial| finalists.iter().any(|finalist| finalist.combination == trial.combination);
-    if trials.iter().any(|trial| trial.failure.is_some() && is_finalist(trial)) {
-        return inconclusive("A trial of a finalist failed.");
-    }
-    let completed: Vec<&Trial> = trials.iter().filter(|trial| trial.failure.is_none()).collect();
-    let Some(chosen) = finalists.iter().find(|finalist| is_chosen(finalist, &completed, defaults)) else {
-        return inconclusive(&format!(
-            "Another combination may be faster than {baseline_name}, but none won clearly. Longer trials are more \
-             precise, so raise --budget."
-        ));
-    };
-
-    let mut baseline_trials = trials_of(baseline.combination, trials);
-    if chosen.combination == baseline.combination {
-        if baseline_trials.all(|trial| trial.is_limited_by_generator() || trial.is_limited_by_bucket()) {
-            return inconclusive(
-                "The load generator or the bundled bucket was the limit. Compare the settings with `sakia bench` from \
-                 another host.",
-            );
+    if is_chosen(baseline, trials, defaults) {
+        if baseline_trials().all(|trial| trial.is_limited_by_generator() || trial.is_limited_by_bucket()) {
+            return cannot_tell(&format!("The load generator or the bundled bucket was the limit. {USE_ANOTHER_HOST}"));
         }
         let margin = format::percent(TIE_MARGIN);
         let text = format!("Keep {baseline_name}, which reached {}. Nothing was {margin} faster.", baseline.range());
         let properties = if is_default { Properties::new() } else { baseline.combination.properties() };
         return Some(Advice { verdict: Verdict::Keep, text, properties });
     }
-    if baseline_trials.any(|trial| trial.busiest_thread.as_ref().is_some_and(|thread| thread.waiting > TIE_MARGIN)) {
-        return inconclusive(&format!(
-            "[{}] was faster, but with {baseline_name}, the broker and the load generator competed for CPUs. Compare \
-             them with `sakia bench` from another host.",
-            chosen.combination
+
+    let winners = challengers.iter().filter(|finalist| baseline_trials().all(|trial| finalist.beats(trial)));
+    let winner_names: Vec<String> = winners.map(|finalist| format!("[{}]", finalist.combination)).collect();
+    if winner_names.is_empty() {
+        return cannot_tell(&format!(
+            "Another combination may be faster than {baseline_name}, but none won clearly. A larger --budget makes the \
+             trials more precise."
         ));
     }
+    let winner_names = format::list(&winner_names);
+    if baseline_trials().any(|trial| trial.busiest_thread.as_ref().is_some_and(|it| it.waiting > CPU_WAIT_MAX)) {
+        return cannot_tell(&format!(
+            "{winner_names} beat {baseline_name}, but with those, the busiest thread often waited for a CPU. \
+             {USE_ANOTHER_HOST}"
+        ));
+    }
+    let Some(chosen) = challengers.iter().find(|finalist| is_chosen(finalist, trials, defaults)) else {
+        return inconclusive(format!(
+            "The sweep cannot tell which combination is best, but {winner_names} clearly beat {baseline_name}."
+        ));
+    };
     let text = format!(
         "Use [{}]. It reached {}, and {baseline_name} {}.",
         chosen.combination,
@@ -234,16 +250,29 @@ mod tests {
     }
 
     #[test]
+    fn winners_are_named_even_if_neither_is_chosen() {
+        let trials = trials(&[(2, &[230; 3]), (4, &[200; 3]), (8, &[100; 3])]);
+        let text = advise(&finalists(&trials, &DEFAULTS), &trials, &DEFAULTS).unwrap().text;
+        assert!(text.ends_with("[4 shards, pinned] and [2 shards, pinned] clearly beat the defaults."), "{text}");
+    }
+
+    #[test]
+    fn gap_also_separates_combinations_on_both_sides_of_the_defaults() {
+        let winner = |rate| advice(&trials(&[(12, &[rate; 3]), (4, &[100; 3])])).1;
+        assert_eq!([109, 111, 121].map(winner), [Some(4), None, Some(12)]);
+    }
+
+    #[test]
     fn one_slow_trial_of_the_best_combination_does_not_make_another_win() {
         let trials = trials(&[(2, &[300, 90, 300]), (4, &[200; 3]), (8, &[100; 3])]);
         assert_eq!(advice(&trials).0, Verdict::Inconclusive);
     }
 
     #[test]
-    fn combination_that_left_after_the_first_round_counts_unless_it_failed() {
+    fn combination_that_left_after_the_first_round_still_counts() {
         let with_first_round = |rate| trials(&[(1, &[rate]), (4, &[105; 3]), (6, &[106; 3]), (8, &[100; 3])]);
         assert_eq!(advice(&with_first_round(115)).0, Verdict::Inconclusive);
-        assert_eq!(advice(&with_first_round(0)).0, Verdict::Keep);
+        assert_eq!(advice(&with_first_round(0)).0, Verdict::Inconclusive);
         let mut unfinished = with_first_round(50);
         assert_eq!(advice(&unfinished).0, Verdict::Keep);
         unfinished[0].early_end = Some(EarlyEnd::Interrupted);

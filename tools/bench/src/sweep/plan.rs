@@ -31,7 +31,7 @@ const INHERITED_WAL_KEYS: &str = "remote.wal.compression. remote.wal.log.manager
 const TRIAL_OVERHEAD: Duration = Duration::from_secs(4);
 /// The number of rates that the budget allows per trial on average. Most searches need fewer, and leave their remaining
 /// time to later trials.
-const STEPS_PER_TRIAL: u32 = 12;
+const STEPS_PER_TRIAL: u32 = 16;
 /// The bounds of the time per rate, including the warm-up.
 const STEP_MIN: Duration = Duration::from_secs(1);
 const STEP_MAX: Duration = Duration::from_secs(30);
@@ -60,12 +60,14 @@ impl Combination {
     }
 
     /// Orders combinations by how far they depart from `defaults`. The store threads weigh most, because they also
-    /// serve the downloads that no trial measures.
-    pub(super) fn distance_from(&self, defaults: &Self) -> (usize, usize, bool) {
+    /// serve the downloads that no trial measures. At an equal distance, the one with fewer threads comes first.
+    pub(super) fn distance_from(&self, defaults: &Self) -> impl Ord + use<> {
         (
             self.store_threads.unwrap_or(0).abs_diff(defaults.store_threads.unwrap_or(0)),
             self.shards.abs_diff(defaults.shards),
             self.is_pinned != defaults.is_pinned,
+            self.store_threads,
+            self.shards,
         )
     }
 
@@ -470,14 +472,14 @@ pub(super) mod tests {
 
     #[test]
     fn workload_overrides_the_defaults_and_the_budget_sets_its_times() {
-        let workload = plan(32, 64, "--shards 16 --workload omb-16-partitions --threads 3 --budget 312s").workload;
+        let workload = plan(32, 64, "--shards 16 --workload omb-16-partitions --threads 3 --budget 408s").workload;
         assert_eq!((workload.topics.partitions, workload.threads, workload.consumer.is_some()), (16, 3, true));
         assert_eq!([workload.warmup, workload.duration], [1, 3].map(Duration::from_secs));
         let workload = plan(32, 64, "--shards 16").workload;
         assert_eq!((workload.topics.partitions, workload.threads, workload.consumer.is_some()), (64, 16, true));
         assert_eq!(workload.producer.unwrap().compression, crate::workload::Compression::Lz4);
-        let error = plan_on(host(2, 2), "--budget 143s").err().unwrap().to_string();
-        assert!(error.contains("at least 2m 24s for 9 trials"), "{error}");
+        let error = plan_on(host(2, 2), "--budget 179s").err().unwrap().to_string();
+        assert!(error.contains("at least 3m for 9 trials"), "{error}");
     }
 
     #[test]

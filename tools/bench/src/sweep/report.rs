@@ -60,10 +60,11 @@ mod tests {
 
     #[test]
     fn page_has_the_chart_and_the_properties_and_escapes_failures() {
-        let page = render(&sweep([0, 150, 100, 99])).unwrap();
-        for part in ["Throughput against shards", "<svg", "shard.cpus=dedicated\nshards=2", "&lt;crash&gt;"] {
+        let page = render(&sweep([50, 150, 100, 99])).unwrap();
+        for part in ["Throughput against shards", "<svg", "shard.cpus=dedicated\nshards=2"] {
             assert!(page.contains(part), "{part} is missing in\n{page}");
         }
+        assert!(render(&sweep([0, 150, 100, 99])).unwrap().contains("&lt;crash&gt;"));
         assert!(!render(&sweep([0; 4])).unwrap().contains("<svg"));
     }
 }

@@ -419,9 +419,10 @@ pub(super) mod tests {
 
     #[test]
     fn summary_reports_failures_and_shared_cpus_and_ends_with_the_properties() {
-        let text = sweep([0, 150, 100, 99]).to_text();
+        assert!(sweep([0, 150, 100, 99]).to_text().contains("failure  <crash> [2 shards, not pinned]"));
+        let text = sweep([50, 150, 100, 99]).to_text();
         assert!(text.contains("finalist 2 shards, pinned: 150 MB/s to 150 MB/s in 3 trials"), "{text}");
-        assert!(text.contains("failure  <crash> [2 shards, not pinned]") && text.contains("shared CPUs"), "{text}");
+        assert!(text.contains("shared CPUs"), "{text}");
         assert!(text.ends_with(&format!("99 MB/s.\n{NO_STORE_COMMENT}shard.cpus=dedicated\nshards=2\n")), "{text}");
     }
 }

@@ -280,7 +280,7 @@ def test_sweep_prints_the_finished_trials_and_cleans_up_after_ctrl_c(sandbox):
     (drive / "other").touch()
     result_path = sandbox.path / "sweep.json"
     report = sandbox.path / "sweep.html"
-    options = ("--log-dirs", drive, "--p99", "5s", "--shards", 1, "--store-threads", 1, "--budget", "96s")
+    options = ("--log-dirs", drive, "--p99", "5s", "--shards", 1, "--store-threads", 1, "--budget", "120s")
     with result_path.open("w") as output:
         command = [binary("sakia"), "bench", "sweep", *options, *SMALL_WINDOW, "--json", "--report", report]
         process = sandbox.spawn("sweep", command, stdout=output)

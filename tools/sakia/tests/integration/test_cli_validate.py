@@ -111,7 +111,7 @@ def test_all_parts_pass_while_brokers_are_killed(sandbox, cluster):
     drive.mkdir()
     # The test acts as the supervisor. The command ends once the broker has been killed and started.
     command = f"echo $BROKER_ID > {request}.new; mv {request}.new {request}; while [ -e {request} ]; do sleep 0.1; done"
-    sweep = ("--log-dirs", drive, "--sweep-budget", "230s", "--p99", "5s")
+    sweep = ("--log-dirs", drive, "--sweep-budget", "290s", "--p99", "5s")
     process = spawn(sandbox, cluster, *SHORT, *sweep, "--fault-command", command)
     killed = []
 
