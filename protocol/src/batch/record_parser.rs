@@ -14,6 +14,8 @@
 //! The parser runs after the CRC check and makes a single pass. It reads records that are in memory in place, without
 //! allocating. It can also read a compressed batch in chunks, so that the decompressed records are never all in memory.
 
+#![expect(clippy::inline_always, reason = "one call keeps the source out of registers, which doubles the time")]
+
 use super::compression::{DecompressError, Decompressor};
 use super::cursor::{read_varint, read_varlong};
 
@@ -63,6 +65,7 @@ pub(super) struct RecordSummary {
 pub const INLINE_BATCH_ELEMENTS_MAX: usize = 32_768;
 
 /// Parses the next record, skipping over its key, value and headers. Its headers are deducted from `headers_left`.
+#[inline(always)]
 pub(super) fn parse_record<S: RecordSource>(
     source: &mut S,
     headers_left: &mut usize,
@@ -79,6 +82,7 @@ pub(super) fn parse_record<S: RecordSource>(
     Ok(RecordSummary { timestamp_delta, offset_delta, has_key })
 }
 
+#[inline(always)]
 fn skip_headers<S: RecordSource>(source: &mut S, headers_left: &mut usize) -> Result<(), RecordParseError> {
     let count = usize::try_from(varint(source)?).map_err(|_| RecordParseError::Record("negative header count"))?;
     // A header takes at least two bytes. Checking the count up front prevents a long loop on malicious input.
@@ -94,7 +98,7 @@ fn skip_headers<S: RecordSource>(source: &mut S, headers_left: &mut usize) -> Re
     Ok(())
 }
 
-#[inline]
+#[inline(always)]
 fn skip_nullable<S: RecordSource>(source: &mut S) -> Result<bool, RecordParseError> {
     match varint(source)? {
         -1 => Ok(false),
@@ -105,12 +109,12 @@ fn skip_nullable<S: RecordSource>(source: &mut S) -> Result<bool, RecordParseErr
     }
 }
 
-#[inline]
+#[inline(always)]
 fn varint<S: RecordSource>(source: &mut S) -> Result<i32, RecordParseError> {
     read_varint(|| source.byte())?.ok_or(RecordParseError::Record("varint longer than 32 bits"))
 }
 
-#[inline]
+#[inline(always)]
 fn varlong<S: RecordSource>(source: &mut S) -> Result<i64, RecordParseError> {
     read_varlong(|| source.byte())?.ok_or(RecordParseError::Record("varint longer than 64 bits"))
 }

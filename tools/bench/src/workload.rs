@@ -32,6 +32,15 @@ pub struct Workload {
     pub max_bytes: ByteLimit,
 }
 
+impl Workload {
+    /// Returns a warning if the producers get no acknowledgements.
+    pub(crate) fn acks_warning(&self) -> Option<String> {
+        const WARNING: &str = "With acks=0, a record counts as produced once it is in the socket's buffer, which can \
+                               hide a stalled broker. Only consumers can measure what has arrived.";
+        self.producer.as_ref().is_some_and(|producer| producer.acks == Acks::None).then(|| WARNING.to_owned())
+    }
+}
+
 /// Records for consumers to catch up on.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Backlog {

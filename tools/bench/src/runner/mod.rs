@@ -34,7 +34,7 @@ use crate::load::{Load, check_io_uring};
 use crate::result::{ClusterInfo, EarlyEnd, FORMAT_VERSION, RateStep, RunResult, SeriesPoint};
 use crate::settings::{self, Mode};
 use crate::units::{exact_duration, per_second, to_f64, to_u64};
-use crate::workload::{Acks, Backlog, ByteLimit, Workload};
+use crate::workload::{Backlog, ByteLimit, Workload};
 
 /// How often the size of a backlog is checked while it is being written.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -135,11 +135,7 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
     result.pauses = outcome.pauses;
     result.verification = outcome.verification;
     result.warnings.extend(early_end_warnings(workload, &measured, &timeline));
-    if workload.producer.as_ref().is_some_and(|producer| producer.acks == Acks::None) {
-        let warning = "With acks=0, a record counts as produced once it is in the socket's buffer, which can hide a \
-                       stalled broker. Only the consumers' figures show what arrived.";
-        result.warnings.push(warning.to_owned());
-    }
+    result.warnings.extend(workload.acks_warning());
     if !measured.is_warmup {
         let lowest_latency_us = if options.find_max.is_none() { timeline.lowest_latency_us } else { None };
         result.warnings.extend(bottleneck::warnings(workload, &measured.phase, lowest_latency_us));

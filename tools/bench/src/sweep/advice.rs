@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::Properties;
 use super::plan::Combination;
 use super::result::Trial;
+use crate::result::EarlyEnd;
 
 /// The number of trials of each finalist, including that of the first round.
 pub(super) const ROUNDS: usize = 3;
@@ -84,7 +85,7 @@ pub(super) struct Advice {
     pub(super) verdict: Verdict,
     /// The advice and its reason, in complete sentences.
     pub(super) text: String,
-    /// The config to set, which is empty if the defaults should stay.
+    /// The config to set, which is empty if the defaults or no combination were chosen.
     pub(super) properties: Properties,
 }
 
@@ -132,8 +133,10 @@ fn find_disturbance(finalists: &[Finalist], trials: &[Trial]) -> Option<&'static
         Some("Other programs were using the CPUs. Repeat it on an idle host.")
     } else if trials.iter().any(|trial| trial.failure.is_some()) {
         Some("A trial failed. Repeat it after fixing the cause, or without that combination.")
-    } else if finalists.len() < 2 || finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
-        Some("It has not compared two combinations in all rounds. Give it at least two, and let it finish.")
+    } else if finalists.len() < 2 {
+        Some("No second combination had a steady rate. Try more combinations, or raise --p99.")
+    } else if finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
+        Some("It has not finished all rounds.")
     } else {
         None
     }
@@ -168,16 +171,17 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
     let winners = challengers.iter().filter(|finalist| baseline_trials().all(|trial| finalist.beats(trial)));
     let winner_names: Vec<String> = winners.map(|finalist| format!("[{}]", finalist.combination)).collect();
     if winner_names.is_empty() {
+        let has_reached_limit = trials.iter().any(|trial| trial.early_end == Some(EarlyEnd::ByteLimit));
+        let option = if has_reached_limit { "--max-bytes" } else { "--budget" };
         return cannot_tell(&format!(
-            "Another combination may be faster than {baseline_name}, but none won clearly. A larger --budget makes the \
-             trials more precise."
+            "Another combination may be faster than {baseline_name}, but none won clearly. Raise {option}."
         ));
     }
     let winner_names = format::list(&winner_names);
     if baseline_trials().any(|trial| trial.busiest_thread.as_ref().is_some_and(|it| it.waiting > CPU_WAIT_MAX)) {
         return cannot_tell(&format!(
-            "{winner_names} beat {baseline_name}, but with those, the busiest thread often waited for a CPU. \
-             {USE_ANOTHER_HOST}"
+            "{winner_names} beat {baseline_name}, but in the trials of the latter, the busiest thread often waited for \
+             a CPU. {USE_ANOTHER_HOST}"
         ));
     }
     let Some(chosen) = challengers.iter().find(|finalist| is_chosen(finalist, trials, defaults)) else {
@@ -197,7 +201,6 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::result::EarlyEnd;
     use crate::sweep::result::tests::{step, trial};
     use crate::sweep::threads::BusyThread;
 

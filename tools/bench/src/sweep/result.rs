@@ -321,6 +321,7 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
         ),
         format!("By default, a broker with the whole host runs {}.", format::quantity(plan.defaults.shards, "shard")),
     ];
+    notes.extend(plan.workload.acks_warning());
     if plan.shares_cpus {
         notes.push("The broker shared CPUs with the load generator, so it may be able to do more.".to_owned());
     }
