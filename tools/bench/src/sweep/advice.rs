@@ -134,7 +134,7 @@ fn find_disturbance(finalists: &[Finalist], trials: &[Trial]) -> Option<&'static
     } else if trials.iter().any(|trial| trial.failure.is_some()) {
         Some("A trial failed. Repeat it after fixing the cause, or without that combination.")
     } else if finalists.len() < 2 {
-        Some("No second combination had a steady rate. Try more combinations, or raise --p99.")
+        Some("It has no rate for a second combination. Let it finish, try more combinations, or raise --p99.")
     } else if finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
         Some("It has not finished all rounds.")
     } else {
