@@ -45,7 +45,7 @@ pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, name: String, wal
         for (offset, value) in &acknowledged {
             assert!(
                 read.get(offset) == Some(value),
-                "{name}: {} at offset {offset} was lost, at {:?}",
+                "{name}: {} at offset {offset} was acknowledged but is missing, at {:?}",
                 record_name(value),
                 now()
             );

@@ -84,11 +84,21 @@ impl Fixture {
         Self::with(ClusterSpec::default(), partitions, topic_configs, load)
     }
 
-    fn with(mut spec: ClusterSpec, partitions: i32, topic_configs: &'static [(&str, &str)], load: Load) -> Self {
+    fn with(spec: ClusterSpec, partitions: i32, topic_configs: &'static [(&str, &str)], load: Load) -> Self {
+        Self::seeded(3, spec, partitions, topic_configs, load)
+    }
+
+    fn seeded(
+        seed: u64,
+        mut spec: ClusterSpec,
+        partitions: i32,
+        topic_configs: &'static [(&str, &str)],
+        load: Load,
+    ) -> Self {
         spec.configs.push(("remote.wal.price.puts.1000", prices().puts_1000.to_string()));
         spec.configs.push(("remote.wal.price.gets.1000", prices().gets_1000.to_string()));
         spec.configs.push(("remote.wal.log.manager.combiner.task.upload.bytes", ((512 << 10) / SCALE).to_string()));
-        let cluster = Cluster::started(3, &spec);
+        let cluster = Cluster::started(seed, &spec);
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let creating = async move { kafka.create_topic(TOPIC, partitions, 2, topic_configs).await };
         cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
@@ -246,9 +256,12 @@ const SATURATING: Load = Load { pause: MS, ..PIPELINED };
 #[test]
 #[ignore = "slow"]
 fn limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits() {
-    for partitions in sample_cases([1, 8]) {
-        let direct = Fixture::new(partitions, &[DIRECT], SATURATING).measure(SECOND);
-        let fixture = Fixture::new(partitions, &[ADAPTIVE], SATURATING);
+    // The pause is below a tenth of a window, after which the packer ends a burst whose size it has not learned yet.
+    let load = Load { pause: 4 * MS / 5, ..PIPELINED };
+    for (seed, partitions) in sample_cases([(3, 1), (3, 8), (4, 1), (5, 1), (6, 1)]) {
+        let start = |configs| Fixture::seeded(seed, ClusterSpec::default(), partitions, configs, load);
+        let direct = start(&[DIRECT]).measure(SECOND);
+        let fixture = start(&[ADAPTIVE]);
         fixture.measure(3 * SECOND);
         let limited = fixture.measure(5 * SECOND);
         assert!(limited.requests * 100 >= direct.requests * 5 * 97, "{limited:?} against {direct:?}");
@@ -265,6 +278,29 @@ fn limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits(
             fixture.cluster.metric("sakia_wal_fallbacks_total", "limited_producer"),
             (partitions as u64).div_ceil(2)
         );
+        fixture.assert_no_alarm();
+    }
+}
+
+/// Pauses of a tenth of a window or more split the first bursts of a trial. The small objects can use up the allowance
+/// before the producer is found to be limited. Speed and cost must not depend on that, and a later trial must find it.
+#[test]
+#[ignore = "slow"]
+fn limited_producer_whose_bursts_are_split_keeps_its_speed_and_is_found_later() {
+    for (seed, pause) in sample_cases([(1, MS), (3, MS), (4, MS), (3, 6 * MS / 5)]) {
+        let load = Load { pause, ..PIPELINED };
+        let start = |configs| Fixture::seeded(seed, ClusterSpec::default(), 1, configs, load);
+        let direct = start(&[DIRECT]).measure(SECOND);
+        let fixture = start(&[ADAPTIVE]);
+        assert!(fixture.measure(3 * SECOND).switches > 0, "there should be a trial");
+        let limited = fixture.measure(5 * SECOND);
+        assert!(limited.requests * 100 >= direct.requests * 5 * 97, "{limited:?} against {direct:?}");
+        assert!(limited.cost_ratio < 1.02, "{limited:?}");
+        let is_found = (0..30).any(|_| {
+            fixture.measure(SECOND);
+            fixture.bypassed_bytes() > 0
+        });
+        assert!(is_found, "the producer that pauses for {pause:?} was not found to be limited");
         fixture.assert_no_alarm();
     }
 }
