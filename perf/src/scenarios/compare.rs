@@ -29,20 +29,19 @@ enum Setup {
     Replicated,
 }
 
-/// The name of each workload, its title in the results, and its clusters. A workload's file has its name, except
-/// that `tls` uses `default-batches`.
-const WORKLOADS: [(&str, &str, Setup); 11] = [
-    ("large-batches", "1 MB batches", Setup::Single),
-    ("default-batches", "16 KB batches", Setup::Single),
-    ("json-lz4", "JSON events, LZ4", Setup::Single),
-    ("json-zstd", "JSON events, zstd", Setup::Single),
-    ("many-partitions", "1 KB batches, 1000 partitions", Setup::Single),
-    ("tiny-requests", "100-byte requests", Setup::Single),
-    ("catch-up", "Catch-up reads", Setup::Single),
-    ("latency", "Latency at 20 MB per second", Setup::Single),
-    ("tls", "TLS, 16 KB batches", Setup::SingleWithTls),
-    ("replicated-large", "Replicated, 1 MB batches", Setup::Replicated),
-    ("replicated-default", "Replicated, 16 KB batches", Setup::Replicated),
+/// The name of each workload, the name of its file, its title in the results, and its clusters.
+const WORKLOADS: [(&str, &str, &str, Setup); 11] = [
+    ("large-batches", "large-batches", "1 MB batches", Setup::Single),
+    ("default-batches", "default-batches", "16 KB batches", Setup::Single),
+    ("json-lz4", "json-lz4", "JSON events, LZ4", Setup::Single),
+    ("json-zstd", "json-zstd", "JSON events, zstd", Setup::Single),
+    ("many-partitions", "many-partitions", "1 KB batches, 1000 partitions", Setup::Single),
+    ("tiny-requests", "tiny-requests", "100-byte requests", Setup::Single),
+    ("catch-up", "catch-up", "Catch-up reads", Setup::Single),
+    ("latency", "latency", "Latency at 20 MB per second", Setup::Single),
+    ("tls", "default-batches", "TLS, 16 KB batches", Setup::SingleWithTls),
+    ("replicated-large", "replicated-large", "Replicated, 1 MB batches", Setup::Replicated),
+    ("replicated-default", "replicated-default", "Replicated, 16 KB batches", Setup::Replicated),
 ];
 
 /// A topic with this many partitions takes so long to create that all turns of a system share it.
@@ -90,10 +89,10 @@ pub(crate) fn run(args: &CompareArgs, options: &Options) -> Result<Vec<RunResult
         WORKLOADS.iter().filter(|(name, ..)| args.only.is_empty() || args.only.iter().any(|only| only == name));
     let selected: Vec<_> = selected.collect();
     let mut runs = Vec::new();
-    for cases in selected.chunk_by(|one, next| one.2 == next.2) {
-        let mut comparison = Comparison::start(options, cases[0].2, &cpus)?;
-        for (name, title, setup) in cases {
-            let mut load = workload(if *setup == Setup::SingleWithTls { "default-batches" } else { name }, options)?;
+    for cases in selected.chunk_by(|one, next| one.3 == next.3) {
+        let mut comparison = Comparison::start(options, cases[0].3, &cpus)?;
+        for (_, file_name, title, _) in cases {
+            let mut load = workload(file_name, options)?;
             if let Some(producer) = &mut load.producer {
                 load.duration = Duration::from_secs(options.full_or_quick(args.seconds, 1));
                 if producer.compression != Compression::None {

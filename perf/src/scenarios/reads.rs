@@ -10,7 +10,7 @@ use sakia_bench::error::BenchError;
 use sakia_bench::result::{RunResult, StreamSummary};
 use sakia_bench::workload::Workload;
 
-use crate::cluster::{Cluster, ClusterSpec, Product, Topic};
+use crate::cluster::{ClientSecurity, Cluster, ClusterSpec, Product, Topic};
 use crate::cpu::{CpuSets, deprioritize_this_thread, pin_this_process};
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -25,7 +25,7 @@ const BROKER_CONFIGS: &[&str] =
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let cpus = CpuSets::detect()?;
     pin_this_process(&cpus.others)?;
-    let spec = ClusterSpec { pinning: Some(cpus), ..ClusterSpec::without_bucket(Product::Sakia, 1, BROKER_CONFIGS) };
+    let spec = ClusterSpec::pinned(Product::Sakia, ClientSecurity::Plaintext, BROKER_CONFIGS, &cpus);
     let mut cluster = Cluster::start(&spec, options)?;
     let backlog = fill(&mut cluster, &workload("catch-up-fill", options)?)?;
     let mut runs = vec![catch_up(&mut cluster, &backlog, options)?];

@@ -14,7 +14,7 @@
 //! The parser runs after the CRC check and makes a single pass. It reads records that are in memory in place, without
 //! allocating. It can also read a compressed batch in chunks, so that the decompressed records are never all in memory.
 
-#![expect(clippy::inline_always, reason = "one call keeps the source out of registers, which doubles the time")]
+#![expect(clippy::inline_always, reason = "a call that is not inlined moves the source to memory and doubles the time")]
 
 use super::compression::{DecompressError, Decompressor};
 use super::cursor::{read_varint, read_varlong};

@@ -127,8 +127,7 @@ fn start_cluster(options: &Options) -> Result<Cluster, BenchError> {
         "transaction.state.log.replication.factor=1",
         "transaction.state.log.min.isr=1",
     ];
-    let spec = ClusterSpec::without_bucket(Product::Sakia, 1, &configs);
-    Cluster::start(&ClusterSpec { security: ClientSecurity::Sasl, pinning: Some(cpus), ..spec }, options)
+    Cluster::start(&ClusterSpec::pinned(Product::Sakia, ClientSecurity::Sasl, &configs, &cpus), options)
 }
 
 /// Creates the topics and transactional IDs over which filters and patterns have to run, and starts the coordinators.

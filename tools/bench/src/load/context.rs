@@ -139,7 +139,7 @@ pub(super) struct Control {
 }
 
 impl Control {
-    /// `rate` is that of [`Pace::Sending`].
+    /// The producers start at a total of `rate` bytes per second, or without a limit if it is `None`.
     fn new(rate: Option<u64>) -> Self {
         Self {
             phase: AtomicU8::new(Phase::Connecting as u8),

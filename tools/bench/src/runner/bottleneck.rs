@@ -11,7 +11,7 @@ use crate::workload::{Acks, ProducerSpec, Workload};
 pub(crate) const SATURATED_UTILIZATION: f64 = 0.9;
 
 /// The fraction of the time from which waiting for a CPU distorts a measurement.
-pub(crate) const STARVED_FRACTION: f64 = 0.25;
+const STARVED_FRACTION: f64 = 0.25;
 
 /// Requests count as waiting in the cluster if their median latency is at least this multiple of the lowest latency.
 const QUEUEING_FACTOR: f64 = 4.0;

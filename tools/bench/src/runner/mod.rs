@@ -21,7 +21,7 @@ use sakia_admin::format;
 use sakia_client::Bootstrap;
 use sakia_client::metrics::{MetricsSource, MissingReason};
 
-pub(crate) use self::bottleneck::{SATURATED_UTILIZATION, STARVED_FRACTION};
+pub(crate) use self::bottleneck::SATURATED_UTILIZATION;
 use self::broker_usage::UsageMonitor;
 pub(crate) use self::cluster::FREE_SPACE_DIVISOR;
 use self::cluster::{Cluster, Topics};

@@ -26,8 +26,6 @@ pub(super) const FINALISTS_MAX: usize = 3;
 const TIE_MARGIN: f64 = 0.1;
 /// A rate that exceeds another by more than this fraction is a win.
 const WIN_MARGIN: f64 = 0.2;
-/// If the busiest thread waits for a CPU for more than this fraction of a trial, that can explain a loss.
-const CPU_WAIT_MAX: f64 = 0.1;
 
 const USE_ANOTHER_HOST: &str = "Compare the settings with `sakia bench` from another host.";
 
@@ -60,6 +58,10 @@ impl Finalist {
         self.lowest > trial.upper_bound() * (1.0 + WIN_MARGIN)
     }
 
+    fn name(&self, defaults: &Combination) -> String {
+        if self.combination == *defaults { "the defaults".to_owned() } else { format!("[{}]", self.combination) }
+    }
+
     pub(super) fn range(&self) -> String {
         format!("{} to {}", format::byte_rate(self.lowest), format::byte_rate(self.highest))
     }
@@ -89,6 +91,16 @@ pub(super) struct Advice {
     pub(super) properties: Properties,
 }
 
+impl Advice {
+    fn inconclusive(text: String) -> Self {
+        Self { verdict: Verdict::Inconclusive, text, properties: Properties::new() }
+    }
+
+    fn cannot_tell(reason: &str) -> Self {
+        Self::inconclusive(format!("The sweep cannot tell, so keep the defaults. {reason}"))
+    }
+}
+
 /// Returns the baseline, followed by the most promising other combinations of the first round.
 pub(super) fn finalists(trials: &[Trial], defaults: &Combination) -> Vec<Finalist> {
     let mut others: Vec<&Trial> = trials.iter().filter(|trial| trial.round == 1).collect();
@@ -96,26 +108,28 @@ pub(super) fn finalists(trials: &[Trial], defaults: &Combination) -> Vec<Finalis
     if others.is_empty() {
         return Vec::new();
     }
-    let mut chosen = vec![others.remove(0)];
+    let mut selected = vec![others.remove(0)];
     others.retain(|trial| trial.rate().is_some());
-    while chosen.len() < FINALISTS_MAX
+    while selected.len() < FINALISTS_MAX
         && let Some(position) = first_of_fastest(&others)
     {
-        chosen.push(others.remove(position));
+        selected.push(others.remove(position));
     }
-    chosen.sort_by_key(|trial| trial.combination.distance_from(defaults));
-    chosen.into_iter().map(|trial| Finalist::new(trial.combination, trials)).collect()
+    selected.sort_by_key(|trial| trial.combination.distance_from(defaults));
+    selected.into_iter().map(|trial| Finalist::new(trial.combination, trials)).collect()
 }
 
-/// Returns the position of the first trial that ties with the fastest. With trials in the order of their distance from
-/// the defaults, noise therefore does not decide a tie.
+/// Returns the position of the first trial whose rate ties with the highest. The caller sorts `trials` by their
+/// distance from the defaults, so that this distance decides a tie, and not noise.
 fn first_of_fastest(trials: &[&Trial]) -> Option<usize> {
     let rate = |trial: &&Trial| trial.rate().unwrap_or(0.0);
     let highest = trials.iter().map(rate).fold(0.0, f64::max);
     trials.iter().position(|trial| highest <= rate(trial) * (1.0 + TIE_MARGIN))
 }
 
-/// Returns whether `finalist` beats the trials that are closer to the defaults, and is not slower than the others.
+/// Returns whether `finalist` is chosen. Its lowest rate must beat every trial of the combinations that are closer to
+/// the defaults, and its median must at least tie with every trial of the remaining combinations. Each of those trials
+/// counts with its upper bound.
 fn is_chosen(finalist: &Finalist, trials: &[Trial], defaults: &Combination) -> bool {
     let distance = finalist.combination.distance_from(defaults);
     trials.iter().filter(|trial| trial.combination != finalist.combination).all(|trial| {
@@ -134,7 +148,7 @@ fn find_disturbance(finalists: &[Finalist], trials: &[Trial]) -> Option<&'static
     } else if trials.iter().any(|trial| trial.failure.is_some()) {
         Some("A trial failed. Repeat it after fixing the cause, or without that combination.")
     } else if finalists.len() < 2 {
-        Some("It has no rate for a second combination. Let it finish, try more combinations, or raise --p99.")
+        Some("It has no rate for a second combination. Try more combinations, raise --p99, or do not interrupt it.")
     } else if finalists.iter().any(|finalist| finalist.trials < ROUNDS) {
         Some("It has not finished all rounds.")
     } else {
@@ -148,54 +162,64 @@ pub(super) fn advise(finalists: &[Finalist], trials: &[Trial], defaults: &Combin
         return None;
     }
     let (baseline, challengers) = finalists.split_first()?;
-    let baseline_trials = || trials_of(baseline.combination, trials);
+    let advice = if let Some(reason) = find_disturbance(finalists, trials) {
+        Advice::cannot_tell(reason)
+    } else if is_chosen(baseline, trials, defaults) {
+        advise_for_baseline(baseline, trials, defaults)
+    } else {
+        advise_among_challengers(baseline, challengers, trials, defaults)
+    };
+    Some(advice)
+}
+
+/// Returns the advice if the baseline is chosen.
+fn advise_for_baseline(baseline: &Finalist, trials: &[Trial], defaults: &Combination) -> Advice {
+    let mut baseline_trials = trials_of(baseline.combination, trials);
+    if baseline_trials.all(|trial| trial.is_limited_by_generator() || trial.is_limited_by_bucket()) {
+        let reason = format!("The load generator or the bundled bucket was the limit. {USE_ANOTHER_HOST}");
+        return Advice::cannot_tell(&reason);
+    }
+    let margin = format::percent(TIE_MARGIN);
+    let name = baseline.name(defaults);
+    let text = format!("Keep {name}, which reached {}. Nothing was {margin} faster.", baseline.range());
     let is_default = baseline.combination == *defaults;
-    let baseline_name = if is_default { "the defaults".to_owned() } else { format!("[{}]", baseline.combination) };
-    let inconclusive =
-        |text: String| Some(Advice { verdict: Verdict::Inconclusive, text, properties: Properties::new() });
-    let cannot_tell = |reason: &str| inconclusive(format!("The sweep cannot tell, so keep the defaults. {reason}"));
-    if let Some(reason) = find_disturbance(finalists, trials) {
-        return cannot_tell(reason);
-    }
+    let properties = if is_default { Properties::new() } else { baseline.combination.properties() };
+    Advice { verdict: Verdict::Keep, text, properties }
+}
 
-    if is_chosen(baseline, trials, defaults) {
-        if baseline_trials().all(|trial| trial.is_limited_by_generator() || trial.is_limited_by_bucket()) {
-            return cannot_tell(&format!("The load generator or the bundled bucket was the limit. {USE_ANOTHER_HOST}"));
-        }
-        let margin = format::percent(TIE_MARGIN);
-        let text = format!("Keep {baseline_name}, which reached {}. Nothing was {margin} faster.", baseline.range());
-        let properties = if is_default { Properties::new() } else { baseline.combination.properties() };
-        return Some(Advice { verdict: Verdict::Keep, text, properties });
-    }
-
+/// Returns the advice if the baseline is not chosen. `challengers` are the other finalists.
+fn advise_among_challengers(
+    baseline: &Finalist,
+    challengers: &[Finalist],
+    trials: &[Trial],
+    defaults: &Combination,
+) -> Advice {
+    let baseline_trials = || trials_of(baseline.combination, trials);
+    let baseline_name = baseline.name(defaults);
     let winners = challengers.iter().filter(|finalist| baseline_trials().all(|trial| finalist.beats(trial)));
-    let winner_names: Vec<String> = winners.map(|finalist| format!("[{}]", finalist.combination)).collect();
+    let winner_names: Vec<String> = winners.map(|finalist| finalist.name(defaults)).collect();
     if winner_names.is_empty() {
         let has_reached_limit = trials.iter().any(|trial| trial.early_end == Some(EarlyEnd::ByteLimit));
         let option = if has_reached_limit { "--max-bytes" } else { "--budget" };
-        return cannot_tell(&format!(
+        return Advice::cannot_tell(&format!(
             "Another combination may be faster than {baseline_name}, but none won clearly. Raise {option}."
         ));
     }
     let winner_names = format::list(&winner_names);
-    if baseline_trials().any(|trial| trial.busiest_thread.as_ref().is_some_and(|it| it.waiting > CPU_WAIT_MAX)) {
-        return cannot_tell(&format!(
+    if baseline_trials().any(Trial::is_starved) {
+        return Advice::cannot_tell(&format!(
             "{winner_names} beat {baseline_name}, but in the trials of the latter, the busiest thread often waited for \
              a CPU. {USE_ANOTHER_HOST}"
         ));
     }
     let Some(chosen) = challengers.iter().find(|finalist| is_chosen(finalist, trials, defaults)) else {
-        return inconclusive(format!(
+        return Advice::inconclusive(format!(
             "The sweep cannot tell which combination is best, but {winner_names} clearly beat {baseline_name}."
         ));
     };
-    let text = format!(
-        "Use [{}]. It reached {}, and {baseline_name} {}.",
-        chosen.combination,
-        chosen.range(),
-        baseline.range()
-    );
-    Some(Advice { verdict: Verdict::Change, text, properties: chosen.combination.properties() })
+    let name = chosen.name(defaults);
+    let text = format!("Use {name}. It reached {}, and {baseline_name} {}.", chosen.range(), baseline.range());
+    Advice { verdict: Verdict::Change, text, properties: chosen.combination.properties() }
 }
 
 #[cfg(test)]

@@ -59,8 +59,9 @@ impl Combination {
         pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
-    /// Orders combinations by how far they depart from `defaults`. The store threads weigh most, because they also
-    /// serve the downloads that no trial measures. At an equal distance, the one with fewer threads comes first.
+    /// Returns a sort key that grows with the difference from `defaults`. A difference in store threads counts most,
+    /// because those threads also serve downloads, which no trial measures. Of two combinations that differ equally,
+    /// the one with fewer threads has the lower key.
     pub(super) fn distance_from(&self, defaults: &Self) -> impl Ord + use<> {
         (
             self.store_threads.unwrap_or(0).abs_diff(defaults.store_threads.unwrap_or(0)),

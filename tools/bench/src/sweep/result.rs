@@ -21,6 +21,9 @@ use crate::units::{exact_duration, format_latency, to_f64};
 /// The fraction of the CPU time from which other programs distort a trial. The kernel's threads take a few percent for
 /// the trial's own I/O.
 const OTHER_LOAD_MAX: f64 = 0.15;
+/// If the busiest thread waits for a CPU for more than this fraction of the time at a trial's limit, that can
+/// explain a lower rate.
+const CPU_WAIT_MAX: f64 = 0.1;
 
 /// Precedes the properties of a sweep without uploads, whose shards can leave no CPUs for the store threads.
 const NO_STORE_COMMENT: &str =
@@ -108,8 +111,8 @@ impl Trial {
     }
 
     /// Returns whether a lack of CPUs may have limited the rate, because the busiest thread often waited for one.
-    fn is_starved(&self) -> bool {
-        self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved)
+    pub(super) fn is_starved(&self) -> bool {
+        self.busiest_thread.as_ref().is_some_and(|thread| thread.waiting > CPU_WAIT_MAX)
     }
 
     /// Returns whether the thread with this name was saturated at the limit that the trial found.
@@ -406,6 +409,16 @@ pub(super) mod tests {
         notices.retain(|notice| notice.text.starts_with("The search"));
         assert_eq!(notices.len(), 1);
         assert_eq!(notices[0].runs, ["all trials"]);
+    }
+
+    #[test]
+    fn thread_that_often_waits_for_a_cpu_causes_a_warning() {
+        let mut result = sweep([100; 4]);
+        for (waiting, expected) in [(0.05, false), (0.2, true)] {
+            result.trials[0].busiest_thread =
+                Some(BusyThread { name: "shard-0".to_owned(), utilization: 1.0, waiting });
+            assert_eq!(result.notices().iter().any(|notice| notice.text.contains("waited for a CPU")), expected);
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::time::Instant;
 use serde::Serialize;
 
 use crate::cpu_time::ThreadTimes;
-use crate::runner::{SATURATED_UTILIZATION, STARVED_FRACTION};
+use crate::runner::SATURATED_UTILIZATION;
 
 /// The processes of a trial, apart from this one.
 #[derive(Clone, Copy)]
@@ -33,10 +33,6 @@ pub(super) struct BusyThread {
 impl BusyThread {
     pub(super) fn is_saturated(&self) -> bool {
         self.utilization >= SATURATED_UTILIZATION
-    }
-
-    pub(super) fn is_starved(&self) -> bool {
-        self.waiting >= STARVED_FRACTION
     }
 }
 
@@ -93,6 +89,7 @@ mod tests {
         let threads = [thread("shard-0", 102, 0), thread("combiner", 10, 11)].into();
         let later = BusyTimes { read_at: earlier.read_at + Duration::from_secs(20), threads };
         let busiest = later.busiest_since(&earlier).unwrap();
-        assert!(busiest.name == "combiner" && busiest.is_saturated() && busiest.is_starved(), "{busiest:?}");
+        assert!(busiest.is_saturated());
+        assert_eq!((busiest.name.as_str(), busiest.waiting), ("combiner", 0.5));
     }
 }

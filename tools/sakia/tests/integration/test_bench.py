@@ -254,6 +254,7 @@ def test_stall_at_the_end_of_a_run_shows_in_the_latency(sandbox, cluster, comman
     assert result[stream]["latency"]["p99_us"] > (9_900_000 if outlasts_the_wait else 1_500_000)
     assert latency_samples(result[stream]) == pytest.approx(200 * result["duration_seconds"], rel=0.1)
     assert any("real latency is higher" in warning for warning in result["warnings"]) == outlasts_the_wait
+    assert any("can hide a stalled broker" in warning for warning in result["warnings"]) == (acks == 0)
     cluster.admin("cluster", "health", "--wait")
     wait_until_created_topics_are_deleted(cluster)
 
