@@ -29,19 +29,35 @@ enum Setup {
     Replicated,
 }
 
-/// The name of each workload, the name of its file, its title in the results, and its clusters.
-const WORKLOADS: [(&str, &str, &str, Setup); 11] = [
-    ("large-batches", "large-batches", "1 MB batches", Setup::Single),
-    ("default-batches", "default-batches", "16 KB batches", Setup::Single),
-    ("json-lz4", "json-lz4", "JSON events, LZ4", Setup::Single),
-    ("json-zstd", "json-zstd", "JSON events, zstd", Setup::Single),
-    ("many-partitions", "many-partitions", "1 KB batches, 1000 partitions", Setup::Single),
-    ("tiny-requests", "tiny-requests", "100-byte requests", Setup::Single),
-    ("catch-up", "catch-up", "Catch-up reads", Setup::Single),
-    ("latency", "latency", "Latency at 20 MB per second", Setup::Single),
-    ("tls", "default-batches", "TLS, 16 KB batches", Setup::SingleWithTls),
-    ("replicated-large", "replicated-large", "Replicated, 1 MB batches", Setup::Replicated),
-    ("replicated-default", "replicated-default", "Replicated, 16 KB batches", Setup::Replicated),
+/// One row of the comparison.
+struct Case {
+    /// The name for `--only`.
+    name: &'static str,
+    /// The name of the file in `perf/workloads`.
+    workload: &'static str,
+    title: &'static str,
+    setup: Setup,
+}
+
+impl Case {
+    /// Returns a case that has the name of its workload.
+    const fn new(name: &'static str, title: &'static str, setup: Setup) -> Self {
+        Self { name, workload: name, title, setup }
+    }
+}
+
+const CASES: [Case; 11] = [
+    Case::new("large-batches", "1 MB batches", Setup::Single),
+    Case::new("default-batches", "16 KB batches", Setup::Single),
+    Case::new("json-lz4", "JSON events, LZ4", Setup::Single),
+    Case::new("json-zstd", "JSON events, zstd", Setup::Single),
+    Case::new("many-partitions", "1 KB batches, 1000 partitions", Setup::Single),
+    Case::new("tiny-requests", "100-byte requests", Setup::Single),
+    Case::new("catch-up", "Catch-up reads", Setup::Single),
+    Case::new("latency", "Latency at 20 MB per second", Setup::Single),
+    Case { name: "tls", workload: "default-batches", title: "TLS, 16 KB batches", setup: Setup::SingleWithTls },
+    Case::new("replicated-large", "Replicated, 1 MB batches", Setup::Replicated),
+    Case::new("replicated-default", "Replicated, 16 KB batches", Setup::Replicated),
 ];
 
 /// A topic with this many partitions takes so long to create that all turns of a system share it.
@@ -55,7 +71,7 @@ const SPREAD_MAX: f64 = 1.5;
 #[derive(Args)]
 pub(crate) struct CompareArgs {
     /// Run only these workloads
-    #[arg(long, value_delimiter = ',', value_name = "WORKLOAD,...", value_parser = WORKLOADS.map(|(name, ..)| name))]
+    #[arg(long, value_delimiter = ',', value_name = "WORKLOAD,...", value_parser = CASES.map(|case| case.name))]
     pub(crate) only: Vec<String>,
     /// Number of measured turns per workload and system
     #[arg(long, default_value_t = 3, conflicts_with = "quick", value_parser = clap::value_parser!(u8).range(1..))]
@@ -85,14 +101,13 @@ const SAKIA_REMOTE_WAL: System = System { name: "Sakia, remote WAL", cluster: 1,
 
 pub(crate) fn run(args: &CompareArgs, options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let cpus = CpuSets::detect()?;
-    let selected =
-        WORKLOADS.iter().filter(|(name, ..)| args.only.is_empty() || args.only.iter().any(|only| only == name));
-    let selected: Vec<_> = selected.collect();
+    let is_selected = |case: &&Case| args.only.is_empty() || args.only.iter().any(|name| name == case.name);
+    let selected: Vec<_> = CASES.iter().filter(is_selected).collect();
     let mut runs = Vec::new();
-    for cases in selected.chunk_by(|one, next| one.3 == next.3) {
-        let mut comparison = Comparison::start(options, cases[0].3, &cpus)?;
-        for (_, file_name, title, _) in cases {
-            let mut load = workload(file_name, options)?;
+    for cases in selected.chunk_by(|one, next| one.setup == next.setup) {
+        let mut comparison = Comparison::start(options, cases[0].setup, &cpus)?;
+        for case in cases {
+            let mut load = workload(case.workload, options)?;
             if let Some(producer) = &mut load.producer {
                 load.duration = Duration::from_secs(options.full_or_quick(args.seconds, 1));
                 if producer.compression != Compression::None {
@@ -101,7 +116,7 @@ pub(crate) fn run(args: &CompareArgs, options: &Options) -> Result<Vec<RunResult
                     producer.payload = Payload::File(file);
                 }
             }
-            runs.extend(comparison.run(title, &load, options.full_or_quick(args.turns, 1), options)?);
+            runs.extend(comparison.run(case.title, &load, options.full_or_quick(args.turns, 1), options)?);
         }
     }
     Ok(runs)

@@ -253,18 +253,26 @@ fn adaptive_topic_switches_once_in_each_direction_of_a_ramp_and_never_costs_more
 /// Like [`PIPELINED`], with a pause that keeps tests cheap. Directly, it still sends 160 KB per window and partition.
 const SATURATING: Load = Load { pause: MS, ..PIPELINED };
 
+/// Runs `load` on an adaptive topic until the broker has tried the remote WAL, and checks that the producer then has
+/// the speed of direct replication. Returns the outcome of the five seconds in which that is measured.
+fn run_limited_producer(seed: u64, partitions: i32, load: Load) -> (Fixture, Outcome) {
+    let start = |configs| Fixture::seeded(seed, ClusterSpec::default(), partitions, configs, load);
+    let direct = start(&[DIRECT]).measure(SECOND);
+    let fixture = start(&[ADAPTIVE]);
+    fixture.measure(3 * SECOND);
+    assert!(fixture.cluster.metric("sakia_wal_adaptive_switches_total", "") > 0, "there should be a trial");
+    let limited = fixture.measure(5 * SECOND);
+    assert!(limited.requests * 100 >= direct.requests * 5 * 97, "{limited:?} against {direct:?}");
+    (fixture, limited)
+}
+
 #[test]
 #[ignore = "slow"]
 fn limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits() {
     // The pause is below a tenth of a window, after which the packer ends a burst whose size it has not learned yet.
     let load = Load { pause: 4 * MS / 5, ..PIPELINED };
     for (seed, partitions) in sample_cases([(3, 1), (3, 8), (4, 1), (5, 1), (6, 1)]) {
-        let start = |configs| Fixture::seeded(seed, ClusterSpec::default(), partitions, configs, load);
-        let direct = start(&[DIRECT]).measure(SECOND);
-        let fixture = start(&[ADAPTIVE]);
-        fixture.measure(3 * SECOND);
-        let limited = fixture.measure(5 * SECOND);
-        assert!(limited.requests * 100 >= direct.requests * 5 * 97, "{limited:?} against {direct:?}");
+        let (fixture, limited) = run_limited_producer(seed, partitions, load);
         assert_eq!((limited.puts, limited.switches), (0, 0), "there should be no trials");
         let attributed = fixture.cluster.metric("sakia_client_cross_zone_bytes_total", r#"cause="direct""#);
         assert!((80..=101).contains(&(attributed * 100 / fixture.bypassed_bytes())), "{attributed} bytes");
@@ -282,19 +290,14 @@ fn limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits(
     }
 }
 
-/// Pauses of a tenth of a window or more split the first bursts of a trial. The small objects can use up the allowance
-/// before the producer is found to be limited. Speed and cost must not depend on that, and a later trial must find it.
+/// Pauses of a tenth of a window or more split the first bursts when adaptive replication tries the remote WAL. The
+/// small objects can use up its allowance for losses, which ends the trial before the producer is found to be limited.
+/// Speed and cost must not depend on that, and a later trial must find the producer.
 #[test]
 #[ignore = "slow"]
 fn limited_producer_whose_bursts_are_split_keeps_its_speed_and_is_found_later() {
     for (seed, pause) in sample_cases([(1, MS), (3, MS), (4, MS), (3, 6 * MS / 5)]) {
-        let load = Load { pause, ..PIPELINED };
-        let start = |configs| Fixture::seeded(seed, ClusterSpec::default(), 1, configs, load);
-        let direct = start(&[DIRECT]).measure(SECOND);
-        let fixture = start(&[ADAPTIVE]);
-        assert!(fixture.measure(3 * SECOND).switches > 0, "there should be a trial");
-        let limited = fixture.measure(5 * SECOND);
-        assert!(limited.requests * 100 >= direct.requests * 5 * 97, "{limited:?} against {direct:?}");
+        let (fixture, limited) = run_limited_producer(seed, 1, Load { pause, ..PIPELINED });
         assert!(limited.cost_ratio < 1.02, "{limited:?}");
         let is_found = (0..30).any(|_| {
             fixture.measure(SECOND);
