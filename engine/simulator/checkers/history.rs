@@ -190,7 +190,7 @@ impl History {
     /// Records a high watermark that a broker returned to a client.
     pub fn on_high_watermark(&self, broker: i32, tp: &TopicPartition, high_watermark: i64) {
         if let Some(checker) = &*self.prefix_checker.borrow() {
-            checker.on_high_watermark(broker, tp, high_watermark);
+            checker.on_high_watermark(self, broker, tp, high_watermark);
         }
     }
 

@@ -86,6 +86,15 @@ impl LostRecords {
         self.watch(machine, tp);
     }
 
+    /// Returns whether a log is being backfilled, and was not at the last observation.
+    pub fn has_unobserved_backfill(&self, machine: &Machine, tp: &TopicPartition) -> bool {
+        let dir = dir_name(tp);
+        let current = LogIdentity::read(machine, &dir);
+        let logs = self.deletable_logs.borrow();
+        let observed = logs.get(&(machine.name(), dir)).and_then(|log| log.identity.as_ref());
+        current.is_some_and(|current| current.is_backfilling && observed != Some(&current))
+    }
+
     /// Returns the entry of a log, with the identity from which changes count.
     fn watch(&self, machine: &Machine, tp: &TopicPartition) -> RefMut<'_, DeletableLog> {
         let dir = dir_name(tp);

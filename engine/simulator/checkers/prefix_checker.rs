@@ -106,10 +106,17 @@ impl PrefixChecker {
     }
 
     /// Records a high watermark that a broker returned to a client.
-    pub fn on_high_watermark(&self, broker: i32, tp: &TopicPartition, high_watermark: i64) {
-        let mut reported = self.reported.borrow_mut();
-        let known = reported.entry((broker, tp.clone())).or_default();
-        *known = high_watermark.max(*known);
+    pub fn on_high_watermark(&self, history: &History, broker: i32, tp: &TopicPartition, high_watermark: i64) {
+        let key = (broker, tp.clone());
+        if high_watermark <= self.reported.borrow().get(&key).copied().unwrap_or(0) {
+            return;
+        }
+        self.reported.borrow_mut().insert(key, high_watermark);
+        // A backfill can begin and be discarded between two periodic checks, which would not see the cause of the loss.
+        let machine = self.disks.iter().find(|(id, _)| *id == broker).map(|(_, machine)| machine);
+        if machine.is_some_and(|machine| history.lost_records.has_unobserved_backfill(machine, tp)) {
+            self.check(history);
+        }
     }
 
     /// Makes the next check read the broker's logs from the start, because log recovery may change them.
