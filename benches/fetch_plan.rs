@@ -13,6 +13,7 @@ use sakia_protocol::ids::{
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 use sakia_replication::fetch_plan::{FetchPlan, FetchPlanContext, LeaderLog, ReplicaFetch, check_fetch, plan};
+use sakia_replication::limits::InFlightLimit;
 use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::wal_index::LocalLogRange;
 use sakia_replication::{AckRule, IndexedSlice, LeaderInit, LeaderState, ResponseBudget, UploadProgress, WalIndex};
@@ -91,6 +92,7 @@ fn plan_fetch(
             bytes_max: 1 << 20,
             partition_bytes_max: 1 << 20,
             read_ahead_limit: ReadAheadLimit::ALL,
+            in_flight_limit: InFlightLimit::MIN,
             fallback_after: FALLBACK,
             now: NOW,
         };

@@ -87,7 +87,8 @@ fn encode_full_response() -> Vec<Bytes> {
 fn changes() -> Bytes {
     let change = |row| PartitionDelta { index: row, offset_delta: GROWTH, state: None };
     let changes = (0..PARTITIONS.unsigned_abs()).map(change).collect();
-    WalRequest { sequence: FetchSequence::default(), wants: FetchPreference::References, changes }.encode()
+    let wants = FetchPreference::References;
+    WalRequest { sequence: FetchSequence::default(), wants, fetcher: 0, download_mib: 64, changes }.encode()
 }
 
 /// Applies an incremental fetch and encodes a response in which all reported offsets are committed.

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-/// The default number of queued record bytes that triggers an upload (`…combiner.task.upload.bytes`). The object is
-/// frozen as soon as a PUT slot is free. Only a full object does not wait for its window, so objects grow with the load
-/// and the PUT rate stays the same.
+/// The default upper bound on the size of a full object (`…combiner.task.upload.bytes`), which does not wait for its
+/// window. Below it, the size depends on the speed of the bucket (see `wal::pack::pacing`).
 pub const UPLOAD_BYTES: usize = OBJECT_BYTES_MAX;
 
 /// The size of the objects of a busy broker, for estimates and tests that have no load to go by.
@@ -14,9 +13,11 @@ pub const TYPICAL_OBJECT_BYTES: usize = 512 * 1024;
 /// object.
 pub const OBJECT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// With `n` uploads in flight, another one needs a backlog of `n` times this size. With 64 slots, that is a full
-/// object.
+/// With `n` uploads in flight, another one needs a backlog of `n` times this size, or a full object.
 pub const BACKLOG_BYTES_PER_UPLOAD: usize = 128 << 10;
+
+/// The maximum number of parallel GETs for the slices of one object. A larger object has longer ranges.
+pub const RANGES_PER_OBJECT_MAX: usize = 8;
 
 /// The minimum length of a slice to compress. Shorter slices save too little to justify the CPU time.
 pub const COMPRESSED_BYTES_MIN: usize = 1024;
@@ -72,8 +73,9 @@ pub const SEAL_RETENTION: Duration = Duration::from_hours(24);
 /// The capacity of the request queue of each store thread. Callers wait when it is full.
 pub const STORE_QUEUE_MAX: usize = 256;
 
-/// The maximum number of in-flight requests per store thread. Further requests stay in the queue.
-pub const STORE_IN_FLIGHT_MAX: usize = 64;
+/// The maximum number of in-flight requests per store thread. Further requests stay in the queue. It allows for
+/// 1,000 requests per second that take half a second each. The callers bound the memory of their requests.
+pub const STORE_IN_FLIGHT_MAX: usize = 512;
 
 /// The default timeout of one request, including its body. After a timeout, the outcome of the request is unknown.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -82,8 +84,8 @@ pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// without it. It does not include the DNS lookup.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long an idle connection is kept open. Stores close idle connections after about 20 s, and a request that races
-/// with the close fails, so the client closes them first.
+/// How long an idle connection is kept open. Stores close idle connections after 5 to 20 s. The client notices that,
+/// and only a request that races with the close fails and is retried.
 pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(15);
 
 /// The maximum number of concurrent blocking file system calls per store thread. A further call waits for up to the

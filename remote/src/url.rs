@@ -14,7 +14,7 @@ pub use az::AzUrl;
 pub use encryption::Encryption;
 pub use file::FileUrl;
 pub use gs::GsUrl;
-pub use s3::{Addressing, S3Url};
+pub use s3::S3Url;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StorageUrl {

@@ -146,7 +146,7 @@ fn check_follower(broker: i32, objects: &[FrozenObject], partitions: &[Partition
     let mut got: BTreeMap<TopicIdPartition, (Offset, Vec<u8>)> = BTreeMap::new();
     for object in objects {
         let Some(get_end) = object.get_end(BrokerId::new(broker)) else { continue };
-        let named = ReferencedObject { object: object.reference(), get_end, excluded: Vec::new() };
+        let named = ReferencedObject { get_end, ..ReferencedObject::whole(object.reference()) };
         // Round-trip the reference through a fetch response.
         let referenced = IndexSet::default();
         let updates = Vec::new();

@@ -8,6 +8,7 @@
 //! | [`health`] | Finds failures, and derives the verdict on the cluster from them. |
 //! | [`advice`] | Finds settings that cost throughput, money or durability. |
 //! | [`bill`] | Adds up the costs, and compares them with those of direct replication. |
+//! | [`planner`] | Plans the reassignments that balance a cluster, empty a broker or resize a topic. |
 //! | [`topology`], [`replicas`], [`lag`] | Summarize brokers, the logs of partitions, and the offsets of groups. |
 //! | [`transactions`] | Says which transactions are open. |
 //! | [`mirror`] | Summarizes the lag and the errors of mirrored topics. |
@@ -24,6 +25,7 @@ pub mod lag;
 pub mod metrics;
 pub mod mirror;
 pub mod parse;
+pub mod planner;
 pub mod replicas;
 pub mod topology;
 pub mod transactions;

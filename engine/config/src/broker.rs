@@ -29,6 +29,8 @@ pub enum ProcessRole {
 pub struct ReplicaConfig {
     /// `replica.lag.time.max.ms`.
     pub max_lag: Duration,
+    /// `num.replica.fetchers`, which is at least 1.
+    pub fetchers: u8,
     /// `replica.fetch.wait.max.ms`.
     pub max_fetch_wait: Duration,
     /// `replica.fetch.max.bytes`.

@@ -2,8 +2,11 @@
 //!
 //! Operators reuse their Kafka config files, so a key is accepted if ignoring it is safe. If an operator could rely on
 //! the key to protect data or to restrict access, only the value that matches Sakia's behavior is accepted.
+//! The same holds for a key of a plugin or of another product that requests encryption or FIPS mode.
 
 use std::fmt::Write as _;
+
+use crate::keys::LISTENER_PREFIX;
 
 /// The outcome of setting an unsupported key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,6 +20,34 @@ pub(crate) enum Verdict {
 
 pub(crate) const PLUGIN_KEY_REASON: &str = "This key configures a Kafka plugin. Sakia has built-in remote storage.";
 
+const ENCRYPTION_KEY_REASON: &str = "It requests encryption, which Sakia would not apply. Remove it, and use `sse` and \
+    `sse-kms-key-id` in an s3:// URL, the default encryption of the bucket, or encrypted drives.";
+
+const FIPS_KEY_REASON: &str = "Sakia's cryptography is not FIPS validated. Remove it. AWS_USE_FIPS_ENDPOINT=true \
+    selects the FIPS endpoints of S3.";
+
+/// Returns why a key of another product must not be ignored, if its name promises protection and it is turned on.
+fn unmet_protection(name: &str, value: &str) -> Option<&'static str> {
+    // Operators name their listeners and config providers freely. A single word may be a stray line of a secret.
+    if name.starts_with(LISTENER_PREFIX) || name.starts_with("config.providers.") || !name.contains(['.', '_']) {
+        return None;
+    }
+    // These keys do nothing without `rsm.config.encryption.enabled`.
+    if name.starts_with("rsm.config.encryption.key.") {
+        return None;
+    }
+    if ["", "0", "no", "false", "none", "off", "disabled"].iter().any(|off| value.trim().eq_ignore_ascii_case(off)) {
+        return None;
+    }
+    name.to_ascii_lowercase().split(['.', '_', '-']).find_map(|word| {
+        if word.contains("encrypt") || word.starts_with("sse") || word.starts_with("kms") {
+            Some(ENCRYPTION_KEY_REASON)
+        } else {
+            word.starts_with("fips").then_some(FIPS_KEY_REASON)
+        }
+    })
+}
+
 pub(crate) struct UnsupportedKeys {
     /// The prefixes of the keys that Kafka passes to its tiered storage plugins.
     plugin_prefixes: &'static [&'static str],
@@ -28,8 +59,11 @@ pub(crate) struct UnsupportedKeys {
 }
 
 impl UnsupportedKeys {
-    /// Returns the outcome of setting a key, or `None` if the key is not listed.
+    /// Returns the outcome of setting a key, or `None` if the key is not listed and promises no protection.
     pub(crate) fn classify(&self, name: &str, value: &str) -> Option<Verdict> {
+        if let Some(reason) = unmet_protection(name, value) {
+            return Some(Verdict::Rejected(reason));
+        }
         if self.plugin_prefixes.iter().any(|prefix| name.starts_with(prefix)) {
             return Some(Verdict::Ignored(PLUGIN_KEY_REASON));
         }
@@ -259,9 +293,8 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         (
-            "There is one replica fetcher per leader broker, with fixed backoff and limits.",
+            "Replica fetchers have fixed backoffs and limits.",
             &[
-                "num.replica.fetchers",
                 "replica.fetch.backoff.ms",
                 "replica.fetch.min.bytes",
                 "replica.socket.receive.buffer.bytes",
@@ -456,6 +489,13 @@ mod tests {
         }
         for name in topic.lines().filter_map(|line| line.split(' ').next()) {
             assert!(find_key(TOPIC_KEYS, name).is_some(), "{name} must be supported");
+        }
+    }
+
+    #[test]
+    fn no_key_of_kafka_or_sakia_is_taken_for_another_products_protection() {
+        for name in BROKER_KEYS.iter().map(|key| key.name).chain(UNSUPPORTED_BROKER_KEYS.names()) {
+            assert_eq!(unmet_protection(name, "true"), None, "{name}");
         }
     }
 

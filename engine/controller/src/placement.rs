@@ -5,16 +5,18 @@
 //! replicas of a partition go to different racks where possible. Brokers without a rack count as one rack.
 //!
 //! Unlike in Kafka, all partitions of a leader get the same followers, whatever their topic. Each follower broker
-//! downloads every WAL object of the leader, so further follower brokers would only add GET requests (R26).
+//! downloads every WAL object of the leader, so further follower brokers would only add GET requests (R26). When
+//! brokers join or leave, a leader keeps the followers of its existing partitions as far as the balance allows.
 //!
 //! Fenced and stopping brokers get replicas only if there are too few active brokers, so topics can be created while a
 //! broker is down. Read replicas and cordoned brokers never get any. Placement is deterministic for a given seed.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use sakia_config::internal_topics::is_internal;
 use sakia_metadata::image::{BrokerImage, Configs, Image};
 use sakia_metadata::leader_ranking::LeaderRanking;
+use sakia_metadata::replica_sets::replica_sets;
 use sakia_protocol::ids::{BrokerId, TopicId};
 use usize_cast::{FromUsize, IntoUsize};
 
@@ -36,11 +38,11 @@ pub fn assign_replicas(
 }
 
 /// Places the replicas of many topics. It keeps the followers of each leader for as long as the brokers stay the same,
-/// because choosing them takes time in proportion to the square of the number of brokers.
+/// because choosing them reads all partitions.
 #[derive(Default)]
 pub(crate) struct ReplicaPlacer {
     active: Vec<Candidate>,
-    /// The [`replica_sets`] of `active`, by replication factor.
+    /// The replica sets of `active`, by replication factor.
     sets: BTreeMap<usize, Vec<Vec<Candidate>>>,
 }
 
@@ -66,7 +68,7 @@ impl ReplicaPlacer {
         let ranking = LeaderRanking::new(image, configs);
         let best_rank = self.active.iter().map(|broker| ranking.rank(broker.id)).min();
         let replication = request.replication.min(live);
-        let sets = self.sets.entry(replication).or_insert_with(|| replica_sets(&self.active, replication));
+        let sets = self.sets.entry(replication).or_insert_with(|| choose_sets(image, &self.active, replication));
         let sets: Vec<_> = sets.iter().filter(|set| Some(ranking.rank(set[0].id)) == best_rank).collect();
         let start = remainder(seed, sets.len());
         let indexes = request.first..request.first.saturating_add(request.count);
@@ -103,7 +105,6 @@ struct Candidate {
     id: BrokerId,
     /// A number that identifies the broker's rack.
     rack: usize,
-    rack_size: usize,
 }
 
 /// Returns the usable brokers that match `predicate`, interleaved by rack.
@@ -117,34 +118,29 @@ fn alternate_racks(image: &Image, predicate: impl Fn(&BrokerImage) -> bool) -> V
     let longest = racks.values().map(Vec::len).max().unwrap_or(0);
     let brokers_of_round = |round: usize| {
         let racks = racks.values().enumerate();
-        racks.filter_map(move |(rack, ids)| Some(Candidate { id: *ids.get(round)?, rack, rack_size: ids.len() }))
+        racks.filter_map(move |(rack, ids)| Some(Candidate { id: *ids.get(round)?, rack }))
     };
     (0..longest).flat_map(brokers_of_round).collect()
 }
 
 /// Returns for each broker of `ring` the replicas of the partitions that it leads, starting with itself.
-///
-/// Each round adds one follower to every leader: the next broker in the ring among those that are in the least used
-/// racks and follow the fewest leaders. The sets of a lower replication factor are therefore prefixes of these.
-fn replica_sets(ring: &[Candidate], replication: usize) -> Vec<Vec<Candidate>> {
-    let mut sets: Vec<Vec<Candidate>> = ring.iter().map(|leader| vec![*leader]).collect();
-    let mut followed = vec![0_usize; ring.len()];
-    // Leaders in large racks have the fewest brokers to choose from, so they choose first.
-    let mut leaders: Vec<usize> = (0..ring.len()).collect();
-    leaders.sort_by_key(|&leader| Reverse(ring[leader].rack_size));
-    for _ in 1..replication {
-        for &leader in &leaders {
-            let set = &mut sets[leader];
-            let successors = (1..ring.len()).map(|step| (leader + step) % ring.len());
-            let unused = successors.filter(|&at| set.iter().all(|member| member.id != ring[at].id));
-            let in_rack = |at: usize| set.iter().filter(|member| member.rack == ring[at].rack).count();
-            let best = unused.min_by_key(|&at| (in_rack(at), followed[at]));
-            let best = best.expect("replication factor should not exceed the number of brokers");
-            followed[best] += 1;
-            set.push(ring[best]);
+fn choose_sets(image: &Image, ring: &[Candidate], replication: usize) -> Vec<Vec<Candidate>> {
+    let mut links = vec![vec![0; ring.len()]; ring.len()];
+    // Otherwise there is no choice of followers.
+    if 1 < replication && replication < ring.len() {
+        let positions: BTreeMap<BrokerId, usize> = ring.iter().map(|broker| broker.id).zip(0..).collect();
+        // Internal topics do not use the remote WAL.
+        for partition in image.topics().filter(|topic| !is_internal(&topic.name)).flat_map(|topic| &topic.partitions) {
+            let mut replicas = partition.target_replicas().iter().map(|id| positions.get(id));
+            if let Some(&leader) = replicas.next().flatten() {
+                replicas.flatten().for_each(|&follower| links[leader][follower] += 1);
+            }
         }
     }
-    sets
+    let racks: Vec<usize> = ring.iter().map(|broker| broker.rack).collect();
+    let leaders: Vec<usize> = (0..ring.len()).collect();
+    let sets = replica_sets(&racks, &leaders, replication, |leader, follower| links[leader][follower]);
+    sets.into_iter().map(|set| set.into_iter().map(|at| ring[at]).collect()).collect()
 }
 
 fn remainder(seed: u64, divisor: usize) -> usize {
@@ -156,14 +152,17 @@ fn remainder(seed: u64, divisor: usize) -> usize {
 mod tests {
     use std::collections::BTreeSet;
 
-    use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
+    use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, Uuid};
 
     use super::*;
     use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS};
-    use sakia_metadata::event::BrokerRegistered;
-    use sakia_metadata::image::{BrokerState, ConfigResource, FeatureRange};
+    use sakia_metadata::event::{BrokerRegistered, TopicCreated};
+    use sakia_metadata::image::{
+        BrokerState, ConfigResource, FeatureRange, LeaderRecovery, PartitionImage, TopicImage, WalAck,
+    };
     use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
     use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
+    use sakia_metadata::replica_sets::FanOut;
 
     fn image(racks: &[Option<&str>]) -> Image {
         let mut image = Image::default();
@@ -269,6 +268,48 @@ mod tests {
             }
             assert_eq!(spread(placed.iter().flatten().copied()), (100, 100));
         }
+    }
+
+    fn create_topic(image: &mut Image, number: u8, placed: Vec<Vec<BrokerId>>) {
+        let partition = |replicas| PartitionImage {
+            replicas,
+            isr: Vec::new(),
+            elr: Vec::new(),
+            last_known_leader: None,
+            leader: None,
+            leader_epoch: LeaderEpoch::new(0),
+            partition_epoch: PartitionEpoch::new(0),
+            recovery: LeaderRecovery::Recovered,
+            wiped_replicas: Vec::new(),
+            offline_replicas: Vec::new(),
+            crashed_replicas: Vec::new(),
+            awaited_log_dirs: Vec::new(),
+            wal_epochs: Vec::new(),
+            wal_ack: WalAck::Replica,
+            log_start: Offset::ZERO,
+            reassignment: None,
+        };
+        let topic = TopicImage {
+            id: TopicId::from_bytes([number; 16]),
+            name: format!("topic{number}"),
+            configs: Configs::new(),
+            was_tiering_disabled: false,
+            partitions: placed.into_iter().map(partition).collect(),
+        };
+        image.apply(MetadataIndex::new(1), &TopicCreated { topic: topic.into() }.into());
+    }
+
+    #[test]
+    fn leaders_keep_their_followers_while_the_cluster_grows_to_ninety_brokers() {
+        let mut grown = Image::default();
+        for per_rack in 2..=30 {
+            grown.brokers = image(&["a", "b", "c"].map(Some).repeat(usize::from(per_rack))).brokers;
+            let placed = assign(&grown, request(grown.brokers.len(), 3), per_rack.into()).unwrap();
+            assert_eq!(spread(placed.iter().flatten().copied()), (3, 3));
+            create_topic(&mut grown, per_rack, placed);
+        }
+        let fan_out = FanOut::of(grown.partitions().map(|(_, partition)| &partition.replicas[..]));
+        assert_eq!(fan_out, Some(FanOut { mean: 2.0, lowest: 2.0 }));
     }
 
     #[test]

@@ -17,6 +17,7 @@ pub mod producer_ids;
 pub mod read_replica;
 mod reassignment;
 pub mod relay;
+pub mod replica_sets;
 pub mod restore;
 pub mod scram;
 pub mod store_capability;

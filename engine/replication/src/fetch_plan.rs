@@ -19,9 +19,9 @@ use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 use usize_cast::IntoUsize;
 
 use super::leader::LeaderState;
-use super::limits::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_SLICES_MAX, REFERENCES_PER_RESPONSE_MAX};
+use super::limits::{InFlightLimit, REFERENCES_PER_RESPONSE_MAX};
 use super::progress::{DeliveryMode, FollowerProgress};
-use super::read_ahead::ReadAheadLimit;
+use super::read_ahead::{MissingObjects, ReadAheadLimit};
 use super::truncation::{EpochEndOffset, EpochHistory, diverging_epoch};
 use super::upload::UploadProgress;
 use super::wal_index::{IndexedSlice, WalIndex};
@@ -125,7 +125,7 @@ pub enum FallbackReason {
     Behind,
     /// The upload is overdue, or the upload queue is full.
     UploadLate,
-    /// The follower received references but made no progress within the fallback time.
+    /// The follower received references but made no progress within the fallback time, or keeps falling behind.
     NoProgress,
     /// The records were not uploaded because direct replication is cheaper (`remote.wal.adaptive.enable`).
     Adaptive,
@@ -162,6 +162,7 @@ pub struct FetchPlanContext<'a> {
     pub partition_bytes_max: u64,
     /// The last objects that may be referenced for a lagging partition (see `read_ahead`).
     pub read_ahead_limit: ReadAheadLimit,
+    pub in_flight_limit: InFlightLimit,
     /// The value of `remote.wal.fallback.after.ms`.
     pub fallback_after: Duration,
     /// The current time since broker start.
@@ -201,13 +202,15 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
     if requires_direct(fetch) {
         return direct(fetch.fetch_offset, written_offset, FallbackReason::FollowerRequested);
     }
+    let read_ahead_limit = if is_behind(progress, context) { context.read_ahead_limit } else { ReadAheadLimit::ALL };
+    if read_ahead_limit.is_direct && from == fetch.fetch_offset {
+        return direct(from, written_offset, FallbackReason::NoProgress);
+    }
     let epoch = context.leader.leader_epoch();
     let slices = context.index.references_from(context.key, from);
     let slices = slices.take_while(|slice| slice.leader_epoch == epoch);
-    let mut slices = slices.take(IN_FLIGHT_SLICES_MAX).peekable();
+    let mut slices = slices.take(context.in_flight_limit.slices).peekable();
     if slices.peek().is_some() {
-        let read_ahead_limit =
-            if is_behind(progress, context) { context.read_ahead_limit } else { ReadAheadLimit::ALL };
         let due = slices.take_while(|slice| read_ahead_limit.allows(slice.object.sequence));
         let admitted = budget.admit(due, context.bytes_max, context.partition_bytes_max);
         // Slices beyond the read-ahead limit or the response budget are left for the next fetch.
@@ -227,11 +230,11 @@ fn is_behind(progress: &FollowerProgress, context: FetchPlanContext<'_>) -> bool
     !progress.is_caught_up(context.leader.written_offset(), context.now, context.fallback_after)
 }
 
-/// Returns the sequence number of the first object that a lagging follower needs for this partition.
+/// Returns the objects that a lagging follower needs for this partition.
 ///
-/// Returns `None` if the follower is caught up or uses direct replication. It also does so if the partition has stalled
-/// on earlier references, so that it does not hold back the other partitions.
-pub fn first_missing_object(fetch: &CheckedFetch, context: FetchPlanContext<'_>) -> Option<u64> {
+/// Returns `None` if the follower is caught up or uses direct replication. A partition that has stalled on earlier
+/// references therefore holds back the other partitions for at most the fallback time.
+pub fn missing_objects(fetch: &CheckedFetch, context: FetchPlanContext<'_>) -> Option<MissingObjects> {
     let fetch = fetch.fetch();
     let progress = context.follower.filter(|progress| is_behind(progress, context))?;
     let is_compacted = fetch.fetch_offset < context.compacted_end;
@@ -239,14 +242,14 @@ pub fn first_missing_object(fetch: &CheckedFetch, context: FetchPlanContext<'_>)
         return None;
     }
     match sent_status(fetch.fetch_offset, progress, context) {
-        SentStatus::Nothing => {}
-        SentStatus::InFlight { by: DeliveryMode::Reference, until, .. }
-            if until.saturating_sub(context.now) > context.fallback_after / 4 * 3 => {}
+        SentStatus::Nothing | SentStatus::InFlight { by: DeliveryMode::Reference, .. } => {}
         SentStatus::InFlight { .. } | SentStatus::TimedOut => return None,
     }
     let first = context.index.references_from(context.key, fetch.fetch_offset).next()?;
     let is_referenced = first.leader_epoch == context.leader.leader_epoch();
-    is_referenced.then_some(first.object.sequence)
+    let is_in_same_stream = |object: &ObjectReference| object.is_sequenced() == first.object.is_sequenced();
+    let last = context.index.newest_object(context.key).filter(is_in_same_stream).unwrap_or(first.object);
+    is_referenced.then_some(MissingObjects { first: first.object.sequence, last: last.sequence })
 }
 
 /// Returns whether the references in flight have reached the limit of what a follower can buffer.
@@ -257,7 +260,7 @@ fn is_in_flight_limit_reached(end: Offset, next: Offset, context: FetchPlanConte
     for slice in slices {
         bytes += slice.raw_length.into_usize();
         count += 1;
-        if bytes >= IN_FLIGHT_BYTES_MAX || count >= IN_FLIGHT_SLICES_MAX {
+        if bytes >= context.in_flight_limit.bytes || count >= context.in_flight_limit.slices {
             return true;
         }
     }

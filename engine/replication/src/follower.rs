@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 
-use super::limits::{BUFFERED_BYTES_MAX, BUFFERED_SLICES_MAX};
+use super::limits::InFlightLimit;
 
 /// Whole record batches received for a partition, from an object or directly from the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,6 +69,7 @@ pub struct FollowerState {
     fallback_until: Option<Offset>,
     buffered: BTreeMap<Offset, FetchedSlice>,
     buffered_bytes: usize,
+    in_flight_limit: InFlightLimit,
 }
 
 /// The initial state of a follower in a new leader epoch.
@@ -104,7 +105,19 @@ impl FollowerState {
             fallback_until: None,
             buffered: BTreeMap::new(),
             buffered_bytes: 0,
+            in_flight_limit: InFlightLimit::MIN,
         }
+    }
+
+    /// Sizes the reorder buffer for a leader that may use this limit instead of [`InFlightLimit::MIN`].
+    #[must_use]
+    pub fn with_in_flight_limit(self, in_flight_limit: InFlightLimit) -> Self {
+        Self { in_flight_limit, ..self }
+    }
+
+    /// Returns the number of slices that the reorder buffer holds.
+    pub fn buffered_slices_max(&self) -> usize {
+        2 * self.in_flight_limit.slices
     }
 
     pub fn leader(&self) -> BrokerId {
@@ -203,7 +216,7 @@ impl FollowerState {
         if self.buffered.get(&slice.base).is_some_and(|existing| existing.next >= slice.next) {
             return OfferResult::Dropped(DropReason::AlreadyBuffered);
         }
-        if !self.has_room_for(slice.bytes.len()) {
+        if !self.has_room_for(slice.bytes.len(), self.in_flight_limit) {
             return OfferResult::BufferFull;
         }
         self.buffered_bytes += slice.bytes.len();
@@ -213,15 +226,16 @@ impl FollowerState {
         OfferResult::Buffered
     }
 
-    fn has_room_for(&self, bytes: usize) -> bool {
-        self.buffered_bytes + bytes <= BUFFERED_BYTES_MAX && self.buffered.len() < BUFFERED_SLICES_MAX
+    fn has_room_for(&self, bytes: usize, limit: InFlightLimit) -> bool {
+        self.buffered_bytes + bytes <= 2 * limit.bytes && self.buffered.len() < 2 * limit.slices
     }
 
-    /// Evicts buffered slices above `base`, highest first, until a slice of this size fits. Returns whether it does.
+    /// Evicts buffered slices above `base`, highest first, until a slice of this size fits into the buffer of a new or
+    /// throttled replica. Returns whether it does.
     ///
     /// The leader refers a follower to less than the buffer holds, so the lowest slices include all those referenced.
     pub fn make_room(&mut self, base: Offset, bytes: usize) -> bool {
-        while !self.has_room_for(bytes) {
+        while !self.has_room_for(bytes, InFlightLimit::MIN) {
             let Some(highest) = self.buffered.last_entry().filter(|last| *last.key() > base) else { return false };
             self.buffered_bytes -= highest.remove().bytes.len();
         }

@@ -176,7 +176,7 @@ impl LeaderState {
         let is_eligible =
             if is_takeover { self.may_take_over(transfer.to) } else { self.is_eligible_successor(transfer.to) };
         match transfer.stage {
-            TransferStage::Requested if self.is_ready_for_transfer(transfer.to, now) => {
+            TransferStage::Requested if self.is_ready_for_transfer(transfer.to, waited, now) => {
                 self.transfer = Some(TransferState { stage: TransferStage::Draining, since: now, ..transfer });
             }
             TransferStage::Requested if waited < TRANSFER_CATCH_UP_TIMEOUT => return None,
@@ -223,14 +223,15 @@ impl LeaderState {
     }
 
     /// Returns whether the replicas are close enough that all appended records will be committed soon.
-    fn is_ready_for_transfer(&self, to: BrokerId, now: Duration) -> bool {
+    fn is_ready_for_transfer(&self, to: BrokerId, waited: Duration, now: Duration) -> bool {
+        let lag_max = (*TRANSFER_LAG_MAX.start() + waited / 2).min(*TRANSFER_LAG_MAX.end());
         let is_near = |follower: &FollowerProgress| {
             let is_waited_for = if self.ack_rule().waits_for_replicas() {
                 self.isr().contains(&follower.broker)
             } else {
                 follower.broker == to
             };
-            !is_waited_for || follower.is_caught_up(self.written_offset(), now, TRANSFER_LAG_MAX)
+            !is_waited_for || follower.is_caught_up(self.written_offset(), now, lag_max)
         };
         self.is_eligible_successor(to)
             && self.has_enough_replicas()

@@ -1,5 +1,6 @@
 //! Replication limits. Each constant documents its rationale and the behaviour at the limit.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The maximum number of unresolved ISR proposals. There is normally one, and more only after lost responses. At the
@@ -14,8 +15,10 @@ pub const ISR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// `replica.lag.time.max.ms` instead, a throttled replica that is half a minute behind would stall acks=all writes.
 pub const ISR_CANDIDATE_LAG_MAX: Duration = Duration::from_secs(3);
 
-/// A leadership transfer stops appends only when every in-sync replica was caught up at most this long ago.
-pub const TRANSFER_LAG_MAX: Duration = Duration::from_millis(300);
+/// A leadership transfer stops appends only when every in-sync replica was caught up at most this long ago. Followers
+/// of a slow bucket never are that close, so the limit rises by half of the time that the transfer has waited, up to
+/// the second value.
+pub const TRANSFER_LAG_MAX: RangeInclusive<Duration> = Duration::from_millis(300)..=Duration::from_millis(1500);
 
 /// How long a leader waits for followers to catch up before it aborts a transfer. The controller may request it again.
 pub const TRANSFER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,30 +42,33 @@ pub const REFERENCE_READ_MAX: Duration = Duration::from_secs(300);
 /// make fallback happen earlier.
 pub const UPLOAD_MARKS_MAX: usize = 64;
 
-/// How many objects a lagging follower may be referred to, counted from the first one that it needs. Later objects wait
-/// until it has written that one.
-pub const READ_AHEAD_OBJECTS_MAX: usize = 128;
-
-/// The total size of those objects. A single object may exceed it.
-pub const READ_AHEAD_BYTES: usize = 24 << 20;
+/// The size of the objects that a lagging follower is referred to at first, counted from the first one that it needs.
+/// Later objects wait until it has written that one. A single object may exceed it.
+pub const READ_AHEAD_BYTES_MIN: usize = 24 << 20;
 
 /// The maximum number of object references in a fetch response. The rest wait for the next fetch.
 pub const REFERENCES_PER_RESPONSE_MAX: usize = 1024;
 
-/// The size of a follower partition's buffer for slices that arrive out of order. At the limit, a slice is dropped and
-/// requested again.
-pub const BUFFERED_BYTES_MAX: usize = 64 << 20;
-
-/// The bytes per partition that a follower may have received as references but not yet written. Further references wait
+/// How much of one partition a follower may have received as references but not yet written. Further references wait
 /// for a later fetch, because the follower could not buffer them if the first slice were delayed.
-pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
+///
+/// One response may add as much again, so the follower's buffer for slices that arrive out of order holds twice the
+/// limit. When that is full, a slice is dropped and requested again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct InFlightLimit {
+    pub bytes: usize,
+    pub slices: usize,
+}
 
-/// The number of slices in a follower partition's reorder buffer. At the limit, a slice is dropped and requested again.
-pub const BUFFERED_SLICES_MAX: usize = 256;
+impl InFlightLimit {
+    /// The limit of new and throttled replicas, which cannot share their downloads with the other partitions.
+    pub const MIN: Self = Self { bytes: 32 << 20, slices: 128 };
 
-/// The number of slices per partition that a follower may have received as references but not yet written. One response
-/// may add as many again.
-pub const IN_FLIGHT_SLICES_MAX: usize = 128;
+    /// Returns the limit of a follower that has `download_bytes` of memory for its downloads.
+    pub fn new(download_bytes: usize) -> Self {
+        Self { bytes: download_bytes.max(Self::MIN.bytes), slices: 512 }
+    }
+}
 
 /// How long a leader waits for a new replica to skip the records in tiered storage. After that, the replica copies them
 /// from the leader's local log.
@@ -101,11 +107,9 @@ pub const GET_RETRY_MIN: Duration = Duration::from_millis(20);
 
 pub const GET_RETRY_BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-const _: () = assert!(IN_FLIGHT_BYTES_MAX <= BUFFERED_BYTES_MAX / 2);
-const _: () = assert!(IN_FLIGHT_SLICES_MAX <= BUFFERED_SLICES_MAX / 2);
+const _: () = assert!(TRANSFER_LAG_MAX.end().as_millis() < TRANSFER_DRAIN_TIMEOUT.as_millis());
 // A partition with a slice in every object must be able to read as far ahead as the others.
-const _: () = assert!(READ_AHEAD_OBJECTS_MAX <= IN_FLIGHT_SLICES_MAX);
-const _: () = assert!(READ_AHEAD_BYTES < IN_FLIGHT_BYTES_MAX);
-const _: () = assert!(FILL_OBJECTS_AHEAD_MAX * FILL_OBJECT_BYTES <= IN_FLIGHT_BYTES_MAX);
+const _: () = assert!(READ_AHEAD_BYTES_MIN < InFlightLimit::MIN.bytes);
+const _: () = assert!(FILL_OBJECTS_AHEAD_MAX * FILL_OBJECT_BYTES <= InFlightLimit::MIN.bytes);
 const _: () = assert!(BREAKER_OPEN_MIN.as_millis() <= BREAKER_OPEN_DURATION_MAX.as_millis());
 const _: () = assert!(GET_RETRY_MIN.as_millis() <= GET_RETRY_BACKOFF_MAX.as_millis());

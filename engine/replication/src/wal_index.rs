@@ -279,6 +279,11 @@ impl WalIndex {
         })
     }
 
+    /// Returns the object with the partition's highest offsets, if that slice is still in the exact tier.
+    pub fn newest_object(&self, key: TopicIdPartition) -> Option<ObjectReference> {
+        Some(self.partitions.get(&key)?.slices.back()?.slice.object)
+    }
+
     /// Returns the first indexed offset at or above `from`. Direct replication is needed only up to there.
     pub fn next_indexed_offset(&self, key: TopicIdPartition, from: Offset) -> Option<Offset> {
         self.slices_from(key, from).next().map(|slice| slice.base.max(from))

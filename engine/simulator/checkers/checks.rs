@@ -539,8 +539,7 @@ pub fn validate_object(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
         manifest_length: prelude.manifest_length,
         manifest_crc32c: prelude.manifest_crc32c,
     };
-    let whole = ReferencedObject { object, get_end: length, excluded: Vec::new() };
-    open_object(&whole, bytes).map_err(|error| error.to_string())
+    open_object(&ReferencedObject::whole(object), bytes).map_err(|error| error.to_string())
 }
 
 /// Checks that the request counts of the brokers and the object store agree. Garbage collection runs continuously, so

@@ -27,9 +27,10 @@ impl PauseChecker {
     pub fn new(scenario: &Scenario, started_at: Instant) -> Self {
         let spec = &scenario.spec;
         let timeouts = Duration::from_secs(if spec.has_default_timeouts { 40 } else { 12 });
+        let stall = spec.wal_store.faults.map_or(Duration::ZERO, |faults| faults.stall);
         Self {
             // A planned change of leaders takes several requests to the store, and a client's backoff.
-            pause_max: Duration::from_secs(1) + 10 * spec.wal_latency.put,
+            pause_max: Duration::from_secs(1) + 10 * spec.wal_store.put.base + stall,
             // A restarted node knows no addresses. It looks up the controllers, and then the brokers.
             recovery_time: timeouts + 2 * scenario.lookup_latency(),
             calm_periods: RefCell::new(vec![period_from(started_at)]),

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use sakia_remote::bucket_settings::BucketSettings;
 use sakia_remote::cost::{Purpose, StoreMetrics, Verb};
 use sakia_remote::request::{Listing, Put};
 use sakia_remote::{ObjectKey, StoreError};
@@ -106,6 +107,10 @@ impl ObjectStore for ObservedStore {
     }
 
     fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
+        // A follower's parallel ranges are one download, which always includes the head.
+        if self.purpose == Purpose::Follower && range.start > 0 {
+            return self.inner.get(key, range);
+        }
         self.count(Verb::Get, key.clone(), self.inner.get(key, range))
     }
 
@@ -116,6 +121,10 @@ impl ObjectStore for ObservedStore {
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
         let page = after.cloned().unwrap_or_else(|| ObjectKey::new(prefix));
         self.count(Verb::List, page, self.inner.list(prefix, after))
+    }
+
+    fn settings(&self) -> StoreFuture<BucketSettings> {
+        self.inner.settings()
     }
 
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {

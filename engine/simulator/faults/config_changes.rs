@@ -28,6 +28,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ("remote.wal.adaptive.priority", &["cost", "throughput"]),
     ("remote.wal.compression.type", &["lz4", "zstd"]),
     ("log.remote.wal.storage.enable", &["true", "false"]),
+    ("num.replica.fetchers", &["2", "3"]),
     ("log.index.interval.bytes", &["0", "1000"]),
     ("log.flush.interval.messages", &["1", "50"]),
     ("log.cleaner.backoff.ms", &["10", "300"]),

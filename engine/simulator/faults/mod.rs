@@ -7,6 +7,7 @@ pub mod corruption;
 pub mod name_resolution;
 pub mod power_outages;
 pub mod quorum_changes;
+mod real_stores;
 pub mod reassignment_faults;
 pub mod takeovers;
 pub mod unresponsive_brokers;

@@ -22,9 +22,10 @@ use sakia_metrics::Registry;
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::KeySpace;
+use sakia_remote::profile::StoreProfile;
 use sakia_remote::url::zones;
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
-use sakia_store::simulated::Latency;
+use sakia_store::simulated::DEFAULT_PROFILE;
 use sakia_store::{ObjectStore, SimulatedBucket, SimulatedStore};
 use sakia_tiered::TieredStoreFactory;
 
@@ -117,8 +118,8 @@ pub struct ClusterSpec {
     pub zones: Option<usize>,
     /// Whether the nodes run without [`SHORT_TIMEOUTS`].
     pub has_default_timeouts: bool,
-    /// The latency of the WAL buckets while no fault is active.
-    pub wal_latency: Latency,
+    /// The behaviour of the WAL buckets while no fault is active.
+    pub wal_store: StoreProfile,
     /// Overrides of [`DEFAULT_CONFIGS`].
     pub configs: Vec<(&'static str, String)>,
 }
@@ -132,7 +133,7 @@ impl Default for ClusterSpec {
             shards: 1,
             zones: None,
             has_default_timeouts: false,
-            wal_latency: Latency::default(),
+            wal_store: DEFAULT_PROFILE,
             configs: Vec::new(),
         }
     }
@@ -146,7 +147,7 @@ impl Cluster {
         let url = spec.configs.iter().rev().find(|(name, _)| *name == "remote.wal.storage.url");
         let count = url.map_or(1, |(_, url)| zones::split(url).expect("URL should be valid").len());
         let buckets: Vec<_> =
-            (0..count).map(|_| SimulatedBucket::with_latency(world.random().next_u64(), spec.wal_latency)).collect();
+            (0..count).map(|_| SimulatedBucket::with_profile(world.random().next_u64(), spec.wal_store)).collect();
         let controllers =
             controllers(spec).map(|(id, name)| Node::new(&world, id, &name, controller_properties(id, spec))).collect();
         let brokers = (1..=spec.brokers + spec.read_replicas)
@@ -169,8 +170,8 @@ impl Cluster {
         let bucket = buckets[0].clone();
         let corrupted = BTreeSet::new();
         let readers = Vec::new();
-        let latency = Latency { put: Duration::from_millis(30), get: Duration::from_millis(20), ..Latency::default() };
-        let tier = SimulatedBucket::with_latency(world.random().next_u64(), latency);
+        let profile = StoreProfile::ideal(Duration::from_millis(30), Duration::from_millis(20));
+        let tier = SimulatedBucket::with_profile(world.random().next_u64(), profile);
         Self {
             world,
             bucket,

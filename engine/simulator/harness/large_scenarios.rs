@@ -8,7 +8,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_io::sim::Random;
-use sakia_store::simulated::Latency;
 use usize_cast::IntoUsize;
 
 use crate::harness::scenario::{Endpoint, Fault, RUN_DURATION, Scenario, Step, TIERED_TOPIC, Topic};
@@ -132,16 +131,15 @@ impl Scenario {
         scenario.with_random_slow_deletions(random).with_random_slow_lookups(seed)
     }
 
-    /// Draws the zones and the number of shards. A third of the clusters get a store as slow as S3 Standard, or slower.
+    /// Draws the zones and the number of shards. Half of the clusters get a real store.
     fn with_random_hardware(mut self, shards_max: usize, random: &mut Random) -> Self {
         let spec = &mut self.spec;
         spec.zones = Some(*random.pick(&[2, 3, 3]));
         spec.shards = 1 + random.index(shards_max.min(CLUSTER_SHARDS_MAX / spec.brokers));
         // The checkers read the journals of all shards.
         spec.configs.push(("log.journal.bytes", "65536".to_owned()));
-        if random.ratio(1, 3) {
-            let put = *random.pick(&[40, 100]) * MS;
-            spec.wal_latency = Latency { put, get: put / 2, ..Latency::default() };
+        if random.ratio(1, 2) {
+            self = self.with_real_store(random);
         }
         self
     }

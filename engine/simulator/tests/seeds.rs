@@ -10,7 +10,7 @@
 //! Half of the small scenarios add transactions, and half add a compacted topic.
 //! Half of them have the default replication settings, with which brokers switch between the bucket and the network.
 //! A quarter have small memory pools, and clients that exhaust them.
-//! In three of seven, clients use relays. In a sixth, name resolution is slow.
+//! In three of seven, clients use relays. In a sixth, name resolution is slow. A third have a real store.
 //! All vary the settings of their clients and add a consumer group. Every seed checks that clients make progress.
 //!
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
@@ -93,7 +93,7 @@ pub fn run(seed: u64) -> u64 {
             let scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);
             let scenario = scenario.with_random_greedy_clients(seed).with_random_zone_loss(seed);
             let scenario = scenario.with_random_takeovers(seed).with_random_relays(seed);
-            let scenario = scenario.with_random_slow_lookups(seed);
+            let scenario = scenario.with_random_slow_lookups(seed).with_random_store(seed);
             // These depend on the faults above, and add topics that would not survive a power outage.
             if scenario.has_power_outage() || scenario.has_takeovers() {
                 return scenario;

@@ -25,10 +25,12 @@ use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_replica::fetch_session::{
     ReplicaSession, ReplicaSessionSlot, ResponsePartition, SessionTopic, TooManyPartitions,
 };
-use sakia_replica::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
+use sakia_replica::partition::messages::{ReplicaFetchParams, ReplicaReadResult, SliceReference};
 use sakia_replica::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
+use sakia_replication::limits::InFlightLimit;
 use sakia_replication::read_ahead::ReadAheadLimit;
+use usize_cast::IntoUsize;
 
 use super::ApiContext;
 use super::fetch::{FetchLimits, FetchResponseBody, encode_fetch_response, read_on_shards};
@@ -77,6 +79,7 @@ pub(super) async fn handle(
         position: wal_request.sequence,
         wants: wal_request.wants,
         read_ahead_limit: ReadAheadLimit::default(),
+        in_flight_limit: InFlightLimit::new(wal_request.download_mib.into_usize() << 20),
         session: session.clock.clone(),
         quota: session.quota.clone(),
     };
@@ -119,12 +122,15 @@ fn take_session(
     let wal_request = WalRequest::decode(&field)?;
     if view.partition_count() > 0 {
         let mut registry = context.replica_sessions.borrow_mut();
-        context.replicas.with_image(|image| registry.admit(slot, replica, view.partition_count(), image))?;
+        let partitions = view.partition_count();
+        context.replicas.with_image(|image| registry.admit(slot, replica, wal_request.fetcher, partitions, image))?;
         let entries = initial_session_entries(view).ok_or(InvalidReplicaFetch::InvalidPartitionEntry)?;
         // During a reassignment, sessions change too often for each to start with a quota of its own.
         let quota = session.quota;
+        let read_ahead = session.state.read_ahead.for_next_session();
         session = ReplicaSession::begin(entries, wal_request.sequence.number);
         session.quota = quota;
+        session.state.read_ahead = read_ahead;
     }
     session.apply(replica, &wal_request)?;
     Ok((session, wal_request))
@@ -173,8 +179,10 @@ async fn wait_for_results(
             })
             .await;
         session.on_results(&latest);
+        let lagging = latest.iter().filter_map(|result| result.missing_objects);
+        let period = context.replicas.config.wal.fallback_after;
         let is_limit_raised =
-            session.state.read_ahead.update(latest.iter().filter_map(|result| result.first_missing_object));
+            session.state.read_ahead.update(lagging, replica.in_flight_limit, period, now().as_duration());
         let must_respond = latest.iter().any(ReplicaReadResult::must_respond_now);
         latest.retain(|result| result.must_respond_now() || has_watermark_update(&session.state, result));
         // Later results go first, so that they survive the removal of duplicates.
@@ -247,13 +255,14 @@ fn split_results(
     (entries, wal_response)
 }
 
-/// Returns each referenced WAL object once, in stream order, with the end position of the last slice that the follower
-/// needs from it.
+/// Returns each referenced WAL object once, in stream order, with the range that has the follower's slices.
 fn referenced_objects(results: &[ReplicaReadResult]) -> Vec<ReferencedObject> {
-    let mut ends: BTreeMap<ObjectReference, u32> = BTreeMap::new();
-    for slice in results.iter().flat_map(|result| &result.references) {
-        let end = ends.entry(slice.object).or_default();
-        *end = slice.end.max(*end);
+    let mut objects: BTreeMap<ObjectReference, ReferencedObject> = BTreeMap::new();
+    for &SliceReference { object, start, end } in results.iter().flat_map(|result| &result.references) {
+        let first = || ReferencedObject { object, get_start: start, get_end: end, excluded: Vec::new() };
+        let referenced = objects.entry(object).or_insert_with(first);
+        referenced.get_start = referenced.get_start.min(start);
+        referenced.get_end = referenced.get_end.max(end);
     }
-    ends.into_iter().map(|(object, get_end)| ReferencedObject { object, get_end, excluded: Vec::new() }).collect()
+    objects.into_values().collect()
 }

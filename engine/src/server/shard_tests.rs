@@ -76,6 +76,7 @@ use sakia_replica::shard::bucket_state::BucketState;
 use sakia_replica::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
 use sakia_replica::shard::log_dir::{LogDirContents, LogDirState, LogDirs};
 use sakia_replication::IsrProposal;
+use sakia_replication::limits::InFlightLimit;
 use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_security::quota::QuotaManager;
 use sakia_wal::messages::CombinerMessage;
@@ -494,6 +495,7 @@ fn replica(number: u64) -> Reader {
         position: FetchSequence { session: 1, number },
         wants: FetchPreference::Bytes,
         read_ahead_limit: ReadAheadLimit::default(),
+        in_flight_limit: InFlightLimit::MIN,
         session: Default::default(),
         quota: Default::default(),
     })
@@ -1629,6 +1631,8 @@ fn follower_fetch(key: TopicIdPartition, number: u64, growth: i64) -> FetchReque
     let wal = WalRequest {
         sequence: FetchSequence { session: 1, number },
         wants: FetchPreference::Bytes,
+        fetcher: 0,
+        download_mib: 0,
         changes: (growth > 0).then_some(change).into_iter().collect(),
     };
     FetchRequest {

@@ -15,6 +15,7 @@ use sakia_metrics::GaugeGuard;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
+use sakia_remote::bucket_settings::DeletedStorage;
 use sakia_remote::cost::{PricedStore, Prices, Purpose};
 use sakia_remote::tiered::TieredKeySpace;
 use sakia_replica::cluster::stores::StoreHandle;
@@ -207,6 +208,7 @@ impl TieredStorage {
         // `byte_seconds` is the remote bytes of the whole broker, integrated over time, for the storage cost.
         let mut ledger = CostLedger::new(PricedStore::Tiered);
         let mut byte_seconds = 0.0;
+        let mut deleted = DeletedStorage::default();
         let mut published_gaps = 0;
         loop {
             self.publish_task_metrics();
@@ -214,7 +216,7 @@ impl TieredStorage {
             self.metrics.partitions_with_gaps.add(gaps - published_gaps);
             published_gaps = gaps;
             if self.replicas.id.index() == 0 {
-                self.publish_cost(&mut ledger, &mut byte_seconds);
+                self.publish_cost(&mut ledger, &mut byte_seconds, &mut deleted);
             }
             sleep(METRICS_INTERVAL).await;
         }
@@ -245,13 +247,14 @@ impl TieredStorage {
     }
 
     /// The clients of all shards share their request counters, so one shard reports for the broker.
-    fn publish_cost(&self, ledger: &mut CostLedger, byte_seconds: &mut f64) {
+    fn publish_cost(&self, ledger: &mut CostLedger, byte_seconds: &mut f64, deleted: &mut DeletedStorage) {
         let requests = self.store.metrics();
         let config = self.replicas.current_config();
         *byte_seconds += self.metrics.topics.bytes() as f64 * METRICS_INTERVAL.as_secs_f64();
         let metrics = &self.metrics.cost;
         metrics.publish_requests(&requests);
-        let costs_at = |prices: &Prices| prices.tiered_costs(&requests, *byte_seconds).to_vec();
+        let deleted_byte_seconds = deleted.update(requests.counts().sent_bytes, self.handle.settings());
+        let costs_at = |prices: &Prices| prices.tiered_costs(&requests, *byte_seconds, deleted_byte_seconds).to_vec();
         metrics.publish_costs(&ledger.costs(&config.tiered_storage.prices, metrics, costs_at));
     }
 }

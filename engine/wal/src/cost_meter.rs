@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{now, sleep};
+use sakia_remote::bucket_settings::DeletedStorage;
 use sakia_remote::cost::{PricedStore, Purpose, StoreMetrics, Usage, Verb};
 use sakia_replica::metrics::cost::ReplicationCosts;
 use sakia_replica::metrics::to_gauge_value;
@@ -21,8 +22,9 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// Keeps the cost metrics and the PUT rate limit up to date. `requests` counts the requests to all WAL buckets.
 pub(crate) async fn run(context: Rc<CombinerContext>, uploader: Rc<Uploader>, requests: StoreMetrics) {
     let mut costs = ReplicationCosts::new(PricedStore::Wal);
+    let mut deleted = DeletedStorage::default();
     loop {
-        update_costs(&context, &uploader, &requests, &mut costs);
+        update_costs(&context, &uploader, &requests, &mut costs, &mut deleted);
         for (stream, packer) in [("plain", uploader.plain.packer()), ("sequenced", uploader.sequenced.packer())] {
             context.metrics.queued_bytes.with(&[stream]).set(to_gauge_value(packer.queued_bytes()));
             context.metrics.queued_ranges.with(&[stream]).set(to_gauge_value(packer.queued_ranges()));
@@ -31,13 +33,23 @@ pub(crate) async fn run(context: Rc<CombinerContext>, uploader: Rc<Uploader>, re
     }
 }
 
-fn update_costs(context: &CombinerContext, uploader: &Uploader, requests: &StoreMetrics, costs: &mut ReplicationCosts) {
+fn update_costs(
+    context: &CombinerContext,
+    uploader: &Uploader,
+    requests: &StoreMetrics,
+    costs: &mut ReplicationCosts,
+    deleted: &mut DeletedStorage,
+) {
     let wal = context.wal_config.borrow();
     let metrics = &context.metrics.cost;
+    // The buckets share their counters, so all are priced like that of the broker's own zone.
+    let own_bucket = context.config.wal.write_order.first().and_then(|index| context.bucket(*index).ok());
+    let settings = own_bucket.map(|bucket| bucket.handle.settings()).unwrap_or_default();
     let usage = Usage {
         requests: requests.clone(),
         retention: wal.retention,
         sequenced: uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
+        deleted_byte_seconds: deleted.update(requests.counts().sent_bytes, settings),
         ..metrics.network_usage()
     };
     metrics.publish_requests(&usage.requests);

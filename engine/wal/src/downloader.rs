@@ -1,10 +1,10 @@
-//! Downloads WAL objects for followers, with one GET per object and broker.
+//! Downloads WAL objects for followers, once per object and broker.
 //!
 //! Replica fetchers request the objects that their leaders reference. One task per object downloads it and sends its
-//! slices directly to the shards that own the partitions.
+//! slices directly to the shards that own the partitions. A large object is read in parallel ranges.
 //!
 //! Several responses can reference the same object, for example while a restarted broker opens its logs and adds them
-//! to its fetch sessions. Their requests share a GET that is in flight (R26).
+//! to its fetch sessions. Their requests share a download that is in flight (R26).
 //!
 //! The combiner thread reads only the object's manifest. Each shard verifies its own slices (`downloaded_slices`), so
 //! the work per byte scales with the shards. If an object cannot be read, the partitions that need it are notified and
@@ -15,16 +15,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use sakia_io::{LogRateLimiter, OneshotSender, TaskPriority, mailbox, now, oneshot, sleep, spawn};
+use sakia_io::{LogRateLimiter, OneshotReceiver, OneshotSender, TaskPriority, mailbox, now, oneshot, sleep, spawn};
 use sakia_protocol::ids::TopicIdPartition;
-use sakia_remote::wal::get::{FollowerPosition, GetError, SelectedSlices, select_slices};
-use sakia_remote::{ObjectReference, StoreError};
+use sakia_remote::wal::get::{
+    DownloadPlan, DownloadedRanges, FollowerPosition, GetError, SelectedSlices, select_slices,
+};
+use sakia_remote::{ObjectReference, ReferencedObject, StoreError};
 use sakia_replica::partition::messages::{FetchedData, FollowerFetchResult};
 use sakia_replica::replica_fetcher::download::{DownloadRequest, SliceRecipient};
 use sakia_replication::{GetFailure, GetRetry, RetryDecision};
 use tracing::warn;
-use usize_cast::IntoUsize;
+use usize_cast::FromUsize;
 
 use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
@@ -62,38 +63,48 @@ impl DownloadError {
     }
 }
 
-type GetResult = Result<Bytes, StoreError>;
+type GetResult = Result<DownloadedRanges, StoreError>;
 type Waiters = Vec<OneshotSender<GetResult>>;
 
-/// The GETs in flight by object and length, each with the other downloads that wait for it.
+/// The downloads in flight, each with the other requests that wait for it. An object has at most two.
 #[derive(Default)]
-struct SharedGets(RefCell<BTreeMap<(ObjectReference, u32), Waiters>>);
+struct SharedGets(RefCell<BTreeMap<ObjectReference, BTreeMap<DownloadPlan, Waiters>>>);
 
 impl SharedGets {
-    /// Returns the first `length` bytes of an object. Unless a GET in flight covers them, calls `send` with the length
-    /// to download. The future must not be cancelled.
-    async fn get(&self, object: ObjectReference, length: u32, send: impl AsyncFnOnce(u32) -> GetResult) -> GetResult {
-        let longest = self.0.borrow().range((object, 0)..=(object, u32::MAX)).next_back().map(|(key, _)| *key);
-        let mut bytes = match longest {
-            Some(key @ (_, in_flight)) if in_flight >= length => {
-                let (waiter, result) = oneshot();
-                self.0.borrow_mut().entry(key).or_default().push(waiter);
-                let stopped = || Err(StoreError::Transient { reason: "the broker is stopping".to_owned() });
-                result.await.unwrap_or_else(stopped)
-            }
-            _ => {
-                // A second GET is for the whole object, so that no third one is needed.
-                let key = (object, if longest.is_some() { object.object_length.max(length) } else { length });
-                self.0.borrow_mut().insert(key, Vec::new());
-                let result = send(key.1).await;
-                for waiter in self.0.borrow_mut().remove(&key).expect("only this task removes its GET") {
-                    let _ = waiter.send(result.clone());
-                }
-                result
-            }
-        }?;
-        bytes.truncate(length.into_usize());
-        Ok(bytes)
+    /// Returns at least the referenced bytes of an object. Unless a download in flight covers them, calls `send` with
+    /// `plan` or a larger one. The future must not be cancelled.
+    async fn get(
+        &self,
+        referenced: &ReferencedObject,
+        plan: DownloadPlan,
+        send: impl AsyncFnOnce(DownloadPlan) -> GetResult,
+    ) -> GetResult {
+        if let Some(result) = self.join(referenced) {
+            let stopped = || Err(StoreError::Transient { reason: "the broker is stopping".to_owned() });
+            return result.await.unwrap_or_else(stopped);
+        }
+        let object = referenced.object;
+        // A second download is for the whole object, so that no third one is needed.
+        let plan = if self.0.borrow().contains_key(&object) { DownloadPlan::whole(object) } else { plan };
+        self.0.borrow_mut().entry(object).or_default().insert(plan, Vec::new());
+        let result = send(plan).await;
+        let mut objects = self.0.borrow_mut();
+        let downloads = objects.entry(object).or_default();
+        for waiter in downloads.remove(&plan).expect("only this task removes its download") {
+            let _ = waiter.send(result.clone());
+        }
+        if downloads.is_empty() {
+            objects.remove(&object);
+        }
+        result
+    }
+
+    fn join(&self, referenced: &ReferencedObject) -> Option<OneshotReceiver<GetResult>> {
+        let mut objects = self.0.borrow_mut();
+        let (_, waiters) = objects.get_mut(&referenced.object)?.iter_mut().find(|(plan, _)| plan.covers(referenced))?;
+        let (waiter, result) = oneshot();
+        waiters.push(waiter);
+        Some(result)
     }
 }
 
@@ -145,32 +156,36 @@ impl Downloader {
         }
     }
 
-    /// Joins or sends one GET, hedged if it is slow, and delivers the slices that were requested.
+    /// Joins or starts one download, and delivers the slices that were requested.
     async fn try_download(&self, request: &DownloadRequest, attempt_timeout: Duration) -> Result<(), DownloadError> {
         let metrics = &self.context.metrics;
         let unavailable = |reason: &str| DownloadError::Store(StoreError::Transient { reason: reason.to_owned() });
         let space = self.context.space().ok_or_else(|| unavailable("the broker is not registered"))?;
         let bucket = self.context.bucket(request.object.object.bucket)?;
         let key = request.object.object.key(&space);
-        let send = async |length: u32| {
-            let length = u64::from(length);
-            request.permit.grow_to(length);
-            let result =
-                bucket.hedged_get(|| bucket.download_store.get(&key, 0..length), attempt_timeout, metrics).await;
-            result.inspect(|_| metrics.object_gets.increment())
+        let full_bytes = bucket.pace(&self.context.wal_config.borrow()).full_bytes;
+        let send = async |plan: DownloadPlan| {
+            let ranges = plan.ranges(full_bytes);
+            request.permit.grow_to(ranges.iter().map(|range| range.end - range.start).sum());
+            let gets = ranges.iter().map(|range| || bucket.download_store.get(&key, range.clone()));
+            let parts = bucket.hedged_gets(gets, attempt_timeout, metrics).await?;
+            metrics.object_gets.add(u64::from_usize(parts.len()));
+            Ok(DownloadedRanges(ranges.iter().map(|range| range.start).zip(parts).collect()))
         };
-        let bytes = self.gets.get(request.object.object, request.object.get_end, send).await?;
+        let downloaded = self.gets.get(&request.object, DownloadPlan::new(&request.object, full_bytes), send).await?;
 
         let position = |key: &TopicIdPartition| {
             let recipient = request.recipient(key)?;
             Some(FollowerPosition { from: recipient.written_offset, epoch: recipient.leader_epoch })
         };
-        let selected = select_slices(&request.object, &bytes, position)?;
+        let selected = select_slices(&request.object, &downloaded, position)?;
         let reference = &request.object.object;
-        if reference.is_sequenced() {
-            bucket.recent_heads.borrow_mut().insert(key, &bytes[..reference.head_length().into_usize()]);
+        if reference.is_sequenced()
+            && let Some(head) = downloaded.head(reference)
+        {
+            bucket.recent_heads.borrow_mut().insert(key, &head);
         }
-        request.permit.grow_to(u64::from(request.object.get_end) + selected.decompressed_bytes());
+        request.permit.grow_to(request.object.needed_bytes() + selected.decompressed_bytes());
         Ok(self.deliver(request, selected).await?)
     }
 
@@ -216,18 +231,20 @@ mod tests {
             let reference = object().0.reference();
             let gets = &SharedGets::default();
             let sent = &RefCell::new(Vec::new());
-            let download = |length: u32| async move {
-                let send = async |length: u32| {
-                    sent.borrow_mut().push(length);
+            let download = |slice_bytes: u32| async move {
+                let get_end = reference.head_length() + slice_bytes;
+                let referenced = ReferencedObject { get_end, ..ReferencedObject::whole(reference) };
+                let send = async |plan: DownloadPlan| {
+                    sent.borrow_mut().push(plan.ranges(1 << 20)[0].end - u64::from(reference.head_length()));
                     sleep(Duration::from_millis(5)).await;
-                    Ok(Bytes::from(vec![0; length.into_usize()]))
+                    Ok(DownloadedRanges(Vec::new()))
                 };
-                let bytes = gets.get(reference, length, send).await.expect("the GET succeeds");
-                assert_eq!(bytes.len(), length.into_usize());
+                gets.get(&referenced, DownloadPlan::new(&referenced, 1 << 20), send).await.expect("the GET succeeds");
             };
             join_all([20, 10, 20, 30, 40].into_iter().map(download)).await;
             download(10).await;
-            assert_eq!(sent.take(), [20, reference.object_length, 10]);
+            assert_eq!(sent.take(), [20, u64::from(reference.object_length - reference.head_length()), 10]);
+            assert!(gets.0.borrow().is_empty());
         };
         world.block_on(&world.machine("one"), Duration::from_secs(1), test).expect("the test finishes in time");
     }

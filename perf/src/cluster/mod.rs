@@ -56,21 +56,21 @@ pub(crate) struct ClusterSpec {
     pub(crate) brokers: usize,
     /// The CPUs to use, if the broker is to have one to itself.
     pub(crate) pinning: Option<CpuSets>,
-    /// The minimum latency of the bucket's GET requests. `None` starts no bucket.
-    pub(crate) bucket_get_latency: Option<Duration>,
+    /// The option of `sakia bucket` that selects its latency. `None` starts no bucket.
+    pub(crate) bucket_option: Option<String>,
     pub(crate) security: ClientSecurity,
     /// Additional lines of every node's `server.properties`.
     pub(crate) configs: Vec<String>,
 }
 
 impl ClusterSpec {
-    /// Describes two Sakia brokers in different zones, and a bucket with about the latency of S3 Express One Zone.
+    /// Describes two Sakia brokers in different zones, and a bucket that imitates S3 Express One Zone.
     pub(crate) fn sakia(configs: &[&str]) -> Self {
         Self {
             product: Product::Sakia,
             brokers: 2,
             pinning: None,
-            bucket_get_latency: Some(Duration::from_millis(4)),
+            bucket_option: Some("--profile=s3-express".to_owned()),
             security: ClientSecurity::Plaintext,
             configs: configs.iter().map(|&line| line.to_owned()).collect(),
         }
@@ -78,7 +78,7 @@ impl ClusterSpec {
 
     /// Describes brokers of either product that replicate directly.
     pub(crate) fn without_bucket(product: Product, brokers: usize, configs: &[&str]) -> Self {
-        Self { product, brokers, bucket_get_latency: None, ..Self::sakia(configs) }
+        Self { product, brokers, bucket_option: None, ..Self::sakia(configs) }
     }
 
     /// Describes one broker that has a CPU to itself.
@@ -134,7 +134,7 @@ impl Cluster {
             Some(cpus) => (cpus.broker, cpus.others),
             None => CpuSets::detect().map(|cpus| (cpus.all.clone(), cpus.all))?,
         };
-        if let Some(latency) = spec.bucket_get_latency {
+        if let Some(latency) = &spec.bucket_option {
             cluster.start_bucket(options, bucket_port, latency, &other_cpus)?;
         }
         for id in CONTROLLER_ID..=spec.brokers {
@@ -175,11 +175,10 @@ impl Cluster {
     }
 
     /// Starts a bucket that keeps its objects in memory, because a real one does not share a disk with the brokers.
-    fn start_bucket(&mut self, options: &Options, port: u16, latency: Duration, cpus: &str) -> Result<(), BenchError> {
+    fn start_bucket(&mut self, options: &Options, port: u16, latency: &str, cpus: &str) -> Result<(), BenchError> {
         let data = self.bucket_dir.insert(TempDir::create_in(Path::new("/dev/shm"))?).path();
         let port_text = port.to_string();
-        let latency = latency.as_millis().to_string();
-        let mut command = sakia_command(options, &["bucket", "--port", &port_text, "--get-latency", &latency])?;
+        let mut command = sakia_command(options, &["bucket", "--port", &port_text, latency])?;
         command.arg("--data").arg(data);
         self.services.push(Process::start(&command, cpus, self.dir().join("bucket.log"))?);
         wait_until("the bucket listens", || {
@@ -255,7 +254,7 @@ fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> Str
     let mut properties = format!("http.port={http_port}\nmemory.budget.bytes={}\n", 4_u64 << 30);
     // The brokers share the machine, so they would pin their shards to the same CPUs.
     properties += "shard.cpus=none\n";
-    if spec.bucket_get_latency.is_some() {
+    if spec.bucket_option.is_some() {
         let query = format!("endpoint=http://127.0.0.1:{bucket_port}&region=us-east-1&path-style=true");
         // Each scenario measures one path: only topics with `REMOTE_WAL` use the bucket, and they do so at any load.
         properties += &format!(
@@ -278,6 +277,11 @@ pub(crate) fn sakia_command(options: &Options, args: &[&str]) -> Result<Command,
         BenchError::invalid(format!("{}: {error}; run `cargo build --release` or pass --sakia", path.display()))
     })?;
     let mut command = Command::new(binary);
+    // The bucket is part of the cluster, so the user's AWS settings and proxy do not apply to it.
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AWS_")) {
+        command.env_remove(name);
+    }
+    command.env("NO_PROXY", "*");
     command.args(args).env("AWS_ACCESS_KEY_ID", "sakia").env("AWS_SECRET_ACCESS_KEY", "sakia-secret");
     Ok(command)
 }

@@ -43,7 +43,8 @@ impl TieredCluster {
             "shards=1",
             &format!("remote.log.metrics.cost.attribution.enabled={has_attribution}"),
         ]);
-        let spec = ClusterSpec { brokers: 1, bucket_get_latency: Some(GET_LATENCY), ..spec };
+        let bucket_option = Some(format!("--get-latency={}", GET_LATENCY.as_millis()));
+        let spec = ClusterSpec { brokers: 1, bucket_option, ..spec };
         let mut cluster = Cluster::start(&spec, options)?;
         let topic = fill(&mut cluster, &workload("tiered-fill", options)?)?;
         let mut client = ClusterClient::connect(&cluster.bootstrap(), Duration::ZERO)?;

@@ -34,6 +34,8 @@ pub const LARGE_BATCH_BYTES: u32 = 1_000_000;
 /// A price list for an object store and for cross-zone traffic, in US dollars.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Prices {
+    /// The name of the price list that these prices are based on.
+    pub list: &'static str,
     /// The product that these prices apply to, where they were published, and their date.
     pub source: Cow<'static, str>,
     /// Price per 1,000 PUT or LIST requests.
@@ -162,6 +164,10 @@ pub enum CostCategory {
     Requests(Purpose),
     WalStorage,
     TieredStorage,
+    /// The storage of WAL objects that brokers have deleted, in a bucket with versioning or soft delete.
+    WalDeleted,
+    /// The same for tiered segments.
+    TieredDeleted,
     /// Cross-zone replica fetch requests and responses, excluding record bytes.
     Control,
     /// Record bytes sent to followers in other zones, during fallback or for topics that do not use the remote WAL.
@@ -174,16 +180,18 @@ pub enum CostCategory {
 
 impl CostCategory {
     pub fn all() -> impl Iterator<Item = Self> {
-        let others = [Self::WalStorage, Self::TieredStorage, Self::Control, Self::Records, Self::Produce, Self::Fetch];
-        Purpose::ALL.into_iter().map(Self::Requests).chain(others)
+        let storage = [Self::WalStorage, Self::TieredStorage, Self::WalDeleted, Self::TieredDeleted];
+        let network = [Self::Control, Self::Records, Self::Produce, Self::Fetch];
+        Purpose::ALL.into_iter().map(Self::Requests).chain(storage).chain(network)
     }
 
     /// Returns whether this cost would not exist without the remote WAL.
     pub const fn is_caused_by_wal(self) -> bool {
         match self {
             Self::Requests(purpose) => !matches!(purpose, Purpose::Tier | Purpose::TierRead | Purpose::Backup),
-            Self::WalStorage => true,
-            Self::TieredStorage | Self::Control | Self::Records | Self::Produce | Self::Fetch => false,
+            Self::WalStorage | Self::WalDeleted => true,
+            Self::TieredStorage | Self::TieredDeleted => false,
+            Self::Control | Self::Records | Self::Produce | Self::Fetch => false,
         }
     }
 
@@ -202,6 +210,8 @@ impl CostCategory {
             Self::Requests(Purpose::TierRead) => "Reading from tiered storage",
             Self::WalStorage => "Storing WAL objects",
             Self::TieredStorage => "Storing tiered segments",
+            Self::WalDeleted => "Keeping deleted WAL objects",
+            Self::TieredDeleted => "Keeping deleted tiered segments",
             Self::Control => "Cross-zone replica fetches, excluding records",
             Self::Records => "Records replicated directly across zones",
             Self::Produce => "Producers writing across zones",
@@ -215,6 +225,8 @@ impl CostCategory {
             Self::Requests(purpose) => purpose.name(),
             Self::WalStorage => "wal_storage",
             Self::TieredStorage => "tiered_storage",
+            Self::WalDeleted => "wal_deleted",
+            Self::TieredDeleted => "tiered_deleted",
             Self::Control => "control",
             Self::Records => "records",
             Self::Produce => "produce",
@@ -242,6 +254,8 @@ pub struct Usage {
     pub retention: Duration,
     /// Usage of sequenced WAL objects, which are not deleted by age.
     pub sequenced: SequencedWalUsage,
+    /// The storage that the bucket bills for deleted objects, in byte-seconds.
+    pub deleted_byte_seconds: f64,
     /// Bytes exchanged with followers in other zones, excluding record bytes.
     pub control_bytes: u64,
     /// Record bytes sent to followers in other zones.
@@ -290,6 +304,7 @@ impl Prices {
         let requests = wal_purposes.map(|purpose| (CostCategory::Requests(purpose), self.requests(&of(purpose))));
         let others = [
             (CostCategory::WalStorage, self.wal_storage_cost(usage, of(Purpose::Wal).sent_bytes)),
+            (CostCategory::WalDeleted, self.byte_seconds_cost(usage.deleted_byte_seconds)),
             (CostCategory::Control, self.cross_zone(usage.control_bytes)),
             (CostCategory::Records, self.cross_zone(usage.record_bytes)),
             (CostCategory::Produce, self.cross_zone(usage.produce_bytes)),
@@ -300,10 +315,21 @@ impl Prices {
 
     /// Returns the cost of tiered storage by category, in dollars. `self` must be the price list of the tiered store.
     ///
-    /// `byte_seconds` is the number of stored bytes integrated over time.
-    pub fn tiered_costs(&self, requests: &StoreMetrics, byte_seconds: f64) -> [(CostCategory, f64); 3] {
+    /// `byte_seconds` is the number of stored bytes integrated over time, and `deleted_byte_seconds` is the same for
+    /// the deleted objects that the bucket keeps.
+    pub fn tiered_costs(
+        &self,
+        requests: &StoreMetrics,
+        byte_seconds: f64,
+        deleted_byte_seconds: f64,
+    ) -> [(CostCategory, f64); 4] {
         let of = |purpose| (CostCategory::Requests(purpose), self.requests(&requests.counts_for(purpose)));
-        [of(Purpose::Tier), of(Purpose::TierRead), (CostCategory::TieredStorage, self.byte_seconds_cost(byte_seconds))]
+        [
+            of(Purpose::Tier),
+            of(Purpose::TierRead),
+            (CostCategory::TieredStorage, self.byte_seconds_cost(byte_seconds)),
+            (CostCategory::TieredDeleted, self.byte_seconds_cost(deleted_byte_seconds)),
+        ]
     }
 
     /// Returns the cost of the given requests and the bytes that they transferred, in dollars.
@@ -393,6 +419,7 @@ mod tests {
             ("warm", 0),
             ("backup", 0),
             ("wal_storage", 152_778),
+            ("wal_deleted", 0),
             ("control", 19_531),
             ("records", 20_000_000),
             ("produce", 40_000_000),
@@ -420,9 +447,10 @@ mod tests {
         let requests = StoreMetrics::default();
         requests.with_purpose(Purpose::Tier).record_attempt(Verb::Put, StatusClass::Success);
         requests.with_purpose(Purpose::TierRead).record_attempt(Verb::Get, StatusClass::ServerError);
-        let costs = S3_STANDARD.tiered_costs(&requests, GIB * MONTH_SECONDS);
+        let costs = S3_STANDARD.tiered_costs(&requests, GIB * MONTH_SECONDS, 2.0 * GIB * MONTH_SECONDS);
         let billed = costs.map(|(cause, dollars)| (cause.name(), to_nanodollars(dollars)));
-        assert_eq!(billed, [("tier", 5_000), ("tier_read", 400), ("tiered_storage", 23_000_000)]);
+        assert_eq!(billed[..2], [("tier", 5_000), ("tier_read", 400)]);
+        assert_eq!(billed[2..], [("tiered_storage", 23_000_000), ("tiered_deleted", 46_000_000)]);
     }
 
     #[test]

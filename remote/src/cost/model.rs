@@ -14,10 +14,10 @@ use std::time::Duration;
 use super::rate_limit::PutRateLimitConfig;
 use super::{GIB, MONTH_SECONDS, Prices};
 use crate::limits::{BACKLOG_BYTES_PER_UPLOAD, OBJECT_BYTES_MAX};
+use crate::profile::StoreProfile;
+use crate::wal::get::range_count;
 use crate::wal::object::{MANIFEST_FIXED_LENGTH, PRELUDE_LENGTH, SLICE_ENTRY_LENGTH};
-
-/// Only requests that are slower than the 95th percentile are hedged.
-const HEDGED_PERCENT_MAX: u64 = 5;
+use crate::wal::pack::pacing::{full_bytes, target_latency};
 
 /// Garbage collection lists the bucket every ten minutes. Its deletions are free.
 const LISTS_PER_SECOND: f64 = 1.0 / 600.0;
@@ -30,7 +30,7 @@ const BREAK_EVEN_RANGE: RangeInclusive<f64> = 1e3..=1e10;
 pub struct UploadSettings {
     /// The length of a batching window.
     pub interval: Duration,
-    /// The size at which an object is uploaded before its window ends.
+    /// The upper bound on the size at which an object is uploaded before its window ends.
     pub upload_bytes: usize,
     /// The longest time for which the PUT rate limit may delay records.
     pub delay_max: Duration,
@@ -65,8 +65,8 @@ pub struct Workload {
     pub streams: u32,
     /// The compression ratio of records in WAL objects. 1 means no compression.
     pub compression_ratio: f64,
-    /// The latency of a PUT. If uploads wait for each other, objects grow.
-    pub put_latency: Duration,
+    /// The speed of the store, which determines the size of the objects under high load.
+    pub store: StoreProfile,
 }
 
 /// The rule that determines the size of the objects.
@@ -76,7 +76,7 @@ pub enum ObjectCut {
     Request,
     /// The batching window ends.
     Interval,
-    /// The object reaches `upload_bytes`.
+    /// The object reaches the size that the store takes in about one window, or `upload_bytes`.
     Size,
     /// The object waits for one of the concurrent uploads to finish.
     Concurrency,
@@ -124,7 +124,7 @@ impl Workload {
             follower_brokers: followers,
             streams: 1,
             compression_ratio: 1.0,
-            put_latency: Duration::from_millis(5),
+            store: StoreProfile::S3_EXPRESS,
         }
     }
 
@@ -159,7 +159,8 @@ impl Workload {
     }
 
     fn traffic_within(&self, settings: &UploadSettings, puts_max: f64) -> Traffic {
-        let hedged = |percent: u64| 1.0 + percent.min(HEDGED_PERCENT_MAX) as f64 / 100.0;
+        // A store whose latency is steady uses half of the budget for hedging.
+        let hedged = |percent: u64| 1.0 + percent as f64 / 200.0;
         let put_attempts = hedged(settings.put_hedge_percent);
         let get_attempts = hedged(settings.get_hedge_percent);
         let (records, cut) = self.records_per_object(settings, puts_max / put_attempts);
@@ -179,7 +180,7 @@ impl Workload {
             object_size,
             cut,
             puts: objects * put_attempts,
-            gets: objects * readers * get_attempts,
+            gets: objects * readers * self.gets_per_download(object_size, settings) * get_attempts,
             lists: LISTS_PER_SECOND,
             written_bytes: objects * object_size * put_attempts,
             read_bytes: objects * object_size * copies_read * get_attempts,
@@ -187,19 +188,44 @@ impl Workload {
         }
     }
 
+    /// Returns how much longer a producer with `acks=all` waits than with direct replication, at the median: for its
+    /// object to be cut, for one PUT and for one GET. Waiting for slower objects before its own comes on top.
+    pub fn added_latency(&self, traffic: &Traffic, settings: &UploadSettings) -> Duration {
+        let spacing = if traffic.cut == ObjectCut::Request { 0.0 } else { f64::from(self.streams) / traffic.objects };
+        let range_size = traffic.object_size / self.gets_per_download(traffic.object_size, settings);
+        Duration::from_secs_f64(spacing.min(settings.delay_max.as_secs_f64()) / 2.0)
+            + self.store.put.median_latency(traffic.object_size as u64)
+            + self.store.get.median_latency(range_size as u64)
+    }
+
+    /// Returns the size of a full object once the broker has measured its store.
+    fn full_bytes(&self, settings: &UploadSettings) -> usize {
+        let transfer = target_latency(settings.interval).saturating_sub(self.store.put.base);
+        let measured = transfer.as_secs_f64() * self.store.put.bytes_per_second * self.compression_ratio;
+        full_bytes(measured as usize, settings.interval, settings.upload_bytes)
+    }
+
+    fn gets_per_download(&self, object_size: f64, settings: &UploadSettings) -> f64 {
+        range_count(object_size as usize, self.full_bytes(settings)) as f64
+    }
+
     /// Returns the record bytes in an object, by the rules of the packer, the PUT slots and the rate limiter.
     fn records_per_object(&self, settings: &UploadSettings, objects_max: f64) -> (f64, ObjectCut) {
         let stream_rate = self.bytes_per_second / f64::from(self.streams);
         let in_window = stream_rate * settings.interval.as_secs_f64();
-        let at_size_limit = (settings.upload_bytes as f64 / self.request_bytes).ceil() * self.request_bytes;
+        let full_bytes = self.full_bytes(settings);
+        let at_size_limit = (full_bytes as f64 / self.request_bytes).ceil() * self.request_bytes;
         let due =
             if in_window < at_size_limit { (in_window, ObjectCut::Interval) } else { (at_size_limit, ObjectCut::Size) };
         // The uploads in flight together hold the bytes of one latency. Each extra slot needs a larger backlog.
-        let in_flight = self.bytes_per_second * self.put_latency.as_secs_f64();
+        let put = self.store.put;
+        let mean_base = put.base_latency(due.0 as u64).as_secs_f64() * (put.sigma * put.sigma / 2.0).exp();
+        let transferring_slots = self.bytes_per_second / self.compression_ratio / put.bytes_per_second;
         let with_slots = |slots: usize| {
             let backlog =
                 if slots > *settings.puts_in_flight.start() { (slots - 1) * BACKLOG_BYTES_PER_UPLOAD } else { 0 };
-            (in_flight / slots as f64).max(backlog as f64)
+            let per_slot = self.bytes_per_second * mean_base / (slots as f64 - transferring_slots).max(0.0);
+            per_slot.max(backlog.min(full_bytes) as f64)
         };
         let for_slots = settings.puts_in_flight.clone().map(with_slots).fold(f64::INFINITY, f64::min);
         let for_limit = (self.bytes_per_second / objects_max).min(stream_rate * settings.delay_max.as_secs_f64());
@@ -334,6 +360,7 @@ pub const KIP_MACHINE: BrokerMachine =
 
 /// S3 Express One Zone prices as used in the KIP-1176 table, which counts only PUT requests and storage.
 pub const KIP_PRICES: Prices = Prices {
+    list: "s3-express",
     source: Cow::Borrowed("S3 Express One Zone us-east-1, PUTs and storage only, KIP-1176, 2023-11"),
     puts_1000: 0.0025,
     gets_1000: 0.0,
@@ -507,12 +534,23 @@ mod tests {
         let at = |mib: f64| objects(Workload::new(mib * MIB, 1), &settings());
         assert_eq!(at(10.0 / 1024.0), (10.0, ObjectCut::Request));
         assert_eq!(at(30.0), (100.0, ObjectCut::Interval));
-        assert_eq!(at(400.0), (100.0, ObjectCut::Interval));
-        assert_eq!(at(2000.0), (250.0, ObjectCut::Size));
+        assert_eq!(at(150.0), (100.0, ObjectCut::Interval));
+        assert_eq!(at(2000.0), (1075.0, ObjectCut::Size));
+        let on_standard = |mib: f64| Workload { store: StoreProfile::S3_STANDARD, ..Workload::new(mib * MIB, 1) };
+        assert_eq!(objects(on_standard(30.0), &settings()), (60.0, ObjectCut::Concurrency));
+        assert_eq!(objects(on_standard(400.0), &settings()), (400.0, ObjectCut::Size));
         let small = UploadSettings { upload_bytes: 512 << 10, ..settings() };
         assert_eq!(objects(Workload::new(400.0 * MIB, 1), &small), (800.0, ObjectCut::Size));
-        assert_eq!(objects(Workload::new(2000.0 * MIB, 1), &small), (1800.0, ObjectCut::Concurrency));
         assert_eq!(objects(Workload { streams: 2, ..Workload::new(30.0 * MIB, 1) }, &settings()).0, 200.0);
+    }
+
+    #[test]
+    fn added_latency_is_half_the_time_between_objects_and_one_put_and_get() {
+        let added_ms = |store| {
+            let workload = Workload { store, ..Workload::new(30.0 * MIB, 2) };
+            workload.added_latency(&workload.traffic(&settings(), &S3_STANDARD), &settings()).as_millis()
+        };
+        assert_eq!([StoreProfile::S3_EXPRESS, StoreProfile::S3_STANDARD].map(added_ms), [17, 109]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use super::Prices;
 use crate::url::StorageUrl;
 
 pub const S3_EXPRESS_ONE_ZONE: Prices = Prices {
+    list: "s3-express",
     source: Cow::Borrowed("S3 Express One Zone us-east-1, aws.amazon.com/s3/pricing, 2025-04"),
     puts_1000: 0.00113,
     gets_1000: 0.00003,
@@ -18,6 +19,7 @@ pub const S3_EXPRESS_ONE_ZONE: Prices = Prices {
 };
 
 pub const S3_STANDARD: Prices = Prices {
+    list: "s3",
     source: Cow::Borrowed("S3 Standard us-east-1, aws.amazon.com/s3/pricing, 2025-04"),
     puts_1000: 0.005,
     gets_1000: 0.0004,
@@ -29,6 +31,7 @@ pub const S3_STANDARD: Prices = Prices {
 
 /// Google charges only the sender for cross-zone traffic.
 const GCS_STANDARD: Prices = Prices {
+    list: "gcs",
     source: Cow::Borrowed("Google Cloud Storage Standard us-east1, cloud.google.com/storage/pricing, 2026"),
     puts_1000: 0.005,
     gets_1000: 0.0004,
@@ -41,6 +44,7 @@ const GCS_STANDARD: Prices = Prices {
 /// Azure stopped charging for cross-zone traffic in May 2024. The prices were not checked against Azure's price list,
 /// and that of reads is only a sample from its documentation.
 const AZURE_HOT: Prices = Prices {
+    list: "azure",
     source: Cow::Borrowed("Azure Blob Storage Hot LRS East US 2, unverified estimates, 2026-10"),
     puts_1000: 0.005,
     gets_1000: 0.00044,
@@ -52,6 +56,7 @@ const AZURE_HOT: Prices = Prices {
 
 /// A volume is paid for by capacity, at a price that its path does not reveal.
 const UNPRICED: Prices = Prices {
+    list: "none",
     source: Cow::Borrowed("no list prices for the store; cross-zone traffic as on AWS us-east-1, 2025-04"),
     puts_1000: 0.0,
     gets_1000: 0.0,
@@ -67,7 +72,7 @@ pub const NAMES: [&str; 5] = ["s3-express", "s3", "gcs", "azure", "none"];
 /// Returns the price list with one of the [`NAMES`].
 pub fn named(name: &str) -> Option<Prices> {
     let lists = [S3_EXPRESS_ONE_ZONE, S3_STANDARD, GCS_STANDARD, AZURE_HOT, UNPRICED];
-    NAMES.into_iter().zip(lists).find_map(|(known, prices)| (known == name).then_some(prices))
+    lists.into_iter().find(|prices| prices.list == name)
 }
 
 /// Returns the list prices of the store at `url`.

@@ -66,6 +66,11 @@ impl PutRateLimiter {
         self.puts.ready_at()
     }
 
+    /// Returns whether two PUTs may start at the same time.
+    pub fn is_unlimited(&self) -> bool {
+        self.put_interval.is_zero()
+    }
+
     /// Returns the effective batching window under continuous load, given the configured upload `interval`.
     pub fn window(&self, interval: Duration) -> Duration {
         self.put_interval.max(interval)

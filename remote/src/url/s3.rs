@@ -2,9 +2,9 @@
 //!
 //! | parameter | default | meaning |
 //! | --- | --- | --- |
-//! | `endpoint` | the AWS endpoint of the region | The base URL of the service. |
-//! | `region` | `us-east-1` | The region used for signing. |
-//! | `path-style` | `true` only with an `endpoint` | Whether the bucket is in the path instead of the host name. |
+//! | `endpoint` | that of the AWS configuration, or of the region | The base URL of the service. |
+//! | `region` | that of the AWS configuration | The region of the bucket. |
+//! | `path-style` | `true` only with an endpoint | Whether the bucket is in the path instead of the host name. |
 //! | `checksum` | `none` | `crc32c` makes the store verify each upload. |
 //! | `sign-payload` | `false` | Whether the request signature covers the body. |
 //!
@@ -20,26 +20,17 @@ pub struct S3Url {
     pub bucket: String,
     /// The key prefix without leading or trailing slashes. It may be empty.
     pub prefix: String,
-    /// The base URL of the service, or `None` for AWS.
+    /// The base URL of the service. This and the next two fields are `None` if the URL leaves them to the client.
     pub endpoint: Option<String>,
-    /// The region used for signing requests.
-    pub region: String,
-    pub addressing: Addressing,
+    pub region: Option<String>,
+    /// Whether requests go to `host/bucket/key` instead of `bucket.host/key`.
+    pub is_path_style: Option<bool>,
     /// Whether each PUT includes a CRC-32C of its body.
     pub sends_checksum: bool,
     /// Whether the request signature covers the body.
     pub signs_payload: bool,
     /// The server-side encryption of each PUT, or `None` for the bucket's default.
     pub encryption: Option<Encryption>,
-}
-
-/// The S3 addressing style, which determines where the bucket name appears in a request URL.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Addressing {
-    /// Path-style addressing: `http://host/bucket/key`.
-    Path,
-    /// Virtual-hosted-style addressing: `http://bucket.host/key`.
-    VirtualHost,
 }
 
 impl S3Url {
@@ -55,8 +46,7 @@ impl S3Url {
         let known = ["endpoint", "region", "path-style", "checksum", "sign-payload", SSE, KEY_ID, BUCKET_KEY];
         let parameters = Parameters::read(query, &known)?;
         let endpoint = parameters.value("endpoint").map(check_endpoint).transpose()?;
-        let is_path_style = parameters.boolean("path-style")?.unwrap_or(endpoint.is_some());
-        let addressing = if is_path_style { Addressing::Path } else { Addressing::VirtualHost };
+        let is_path_style = parameters.boolean("path-style")?;
         let sends_checksum = match parameters.value("checksum") {
             None | Some("none") => false,
             Some("crc32c") => true,
@@ -65,8 +55,8 @@ impl S3Url {
         let signs_payload = parameters.boolean("sign-payload")?.unwrap_or(false);
         let encryption = Encryption::parse(&parameters)?;
         check_directory(&bucket, encryption.as_ref())?;
-        let region = parameters.value("region").unwrap_or("us-east-1").to_owned();
-        Ok(Self { bucket, prefix, endpoint, region, addressing, sends_checksum, signs_payload, encryption })
+        let region = parameters.value("region").map(ToOwned::to_owned);
+        Ok(Self { bucket, prefix, endpoint, region, is_path_style, sends_checksum, signs_payload, encryption })
     }
 }
 
@@ -107,16 +97,16 @@ mod tests {
         let url = parse(text).expect("valid");
         assert_eq!((url.bucket.as_str(), url.prefix.as_str()), ("sakia-wal", "some/prefix"));
         assert_eq!(url.endpoint.as_deref(), Some("http://127.0.0.1:9000"));
-        assert_eq!((url.region.as_str(), url.addressing), ("eu-west-1", Addressing::Path));
+        assert_eq!((url.region.as_deref(), url.is_path_style), (Some("eu-west-1"), Some(true)));
         assert!(url.sends_checksum && url.signs_payload);
     }
 
     #[test]
-    fn url_without_endpoint_defaults_to_aws() {
+    fn url_without_parameters_leaves_the_location_open() {
         let url = parse("s3://my-bucket").expect("valid");
-        assert_eq!((url.endpoint, url.addressing, url.prefix.as_str()), (None, Addressing::VirtualHost, ""));
+        assert_eq!((url.endpoint, url.region, url.is_path_style, url.prefix.as_str()), (None, None, None, ""));
         let encoded = parse("s3://my-bucket?endpoint=http%3A%2F%2Fh%3A1").expect("valid");
-        assert_eq!((encoded.endpoint.as_deref(), encoded.addressing), (Some("http://h:1"), Addressing::Path));
+        assert_eq!(encoded.endpoint.as_deref(), Some("http://h:1"));
     }
 
     #[test]

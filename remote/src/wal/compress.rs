@@ -95,11 +95,6 @@ mod tests {
         (FrozenObject::new(&space(), identity(1), plan), raw)
     }
 
-    fn reference_to_whole(object: &FrozenObject) -> ReferencedObject {
-        let reference = object.reference();
-        ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() }
-    }
-
     #[test]
     fn compression_shrinks_object_and_restores_original_batches() {
         for codec in [Compression::Lz4, Compression::Zstd] {
@@ -112,7 +107,7 @@ mod tests {
             );
             let header = object.slices()[0].header;
             assert!(header.end - header.start < u64::from(header.raw_length) / 4);
-            let slices = open_object(&reference_to_whole(&object), &joined(&object)).expect("valid");
+            let slices = open_object(&ReferencedObject::whole(object.reference()), &joined(&object)).expect("valid");
             let got: Vec<_> = slices.iter().map(|slice| slice.bytes.to_vec()).collect();
             assert_eq!(got, raw);
         }
@@ -125,7 +120,10 @@ mod tests {
         for position in 0..bytes.len() {
             let mut corrupt = bytes.to_vec();
             corrupt[position] ^= 0x10;
-            assert!(open_object(&reference_to_whole(&object), &corrupt.into()).is_err(), "byte {position}");
+            assert!(
+                open_object(&ReferencedObject::whole(object.reference()), &corrupt.into()).is_err(),
+                "byte {position}"
+            );
         }
     }
 

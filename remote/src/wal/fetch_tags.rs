@@ -7,7 +7,8 @@
 //!
 //! The encoding is big-endian, like the Kafka protocol. `indexes` is an [`IndexSet`]:
 //! ```text
-//! request:  version u8 = 1 · flags u8 (1 = wants references) · session u64 · number u64 ·
+//! request:  version u8 = 1 · flags u8 (1 = wants references) · session u64 · number u64 · fetcher u8 ·
+//!           download MiB uvarint ·
 //!           changes: indexes, each { written offset delta·2 + (1 if state follows) uvarint · state:
 //!             flags u8 (1 = paused, 2 = fallback) · last epoch i32 · log start i64 · if 2: fallback until i64 }
 //! response: version u8 = 1 · mode u8 (0 references, 1 fallback) · objects: count uvarint, each a reference ·
@@ -24,6 +25,9 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
 use crate::limits::RESPONSE_OBJECTS_MAX;
 use crate::wal::index_set::IndexSet;
 use crate::wal::reference::{REFERENCE_LENGTH_MIN, ReferencedObject};
+
+/// The upper bound of `num.replica.fetchers`.
+pub const FETCHERS_MAX: u8 = 16;
 
 const VERSION: u8 = 1;
 const FLAG_PAUSED: u8 = 1;
@@ -79,6 +83,10 @@ pub struct WalRequest {
     /// The position of this request among the follower's fetches.
     pub sequence: FetchSequence,
     pub wants: FetchPreference,
+    /// Which of the follower's fetchers for this leader has sent the request. It is below [`FETCHERS_MAX`].
+    pub fetcher: u8,
+    /// The memory that the follower has for this session's downloads, in MiB.
+    pub download_mib: u32,
     /// The partitions that changed, in ascending index order.
     pub changes: Vec<PartitionDelta>,
 }
@@ -125,6 +133,8 @@ impl WalRequest {
         VERSION.put(&mut out);
         self.wants.put(&mut out);
         self.sequence.put(&mut out);
+        self.fetcher.put(&mut out);
+        put_uvarint(u64::from(self.download_mib), &mut out);
         self.changes.iter().map(|change| change.index).collect::<IndexSet>().put(&mut out);
         for change in &self.changes {
             put_flagged_delta(change.offset_delta, change.state.is_some(), &mut out);
@@ -140,13 +150,18 @@ impl WalRequest {
             check_version(input)?;
             let wants = input.read()?;
             let sequence = input.read()?;
+            let fetcher = input.read()?;
+            if fetcher >= FETCHERS_MAX {
+                return Err(DecodeError::Invalid("fetcher"));
+            }
+            let download_mib = u32::try_from(input.uvarint()?).map_err(|_| DecodeError::Invalid("download memory"))?;
             let mut changes = Vec::new();
             for index in input.read::<IndexSet>()?.iter() {
                 let (offset_delta, has_state) = take_flagged_delta(input)?;
                 let state = if has_state { Some(input.read()?) } else { None };
                 changes.push(PartitionDelta { index, offset_delta, state });
             }
-            Ok(Self { sequence, wants, changes })
+            Ok(Self { sequence, wants, fetcher, download_mib, changes })
         })
     }
 }
@@ -265,7 +280,7 @@ mod tests {
             change(900, i64::MAX, Some(wants_bytes)),
         ];
         let sequence = FetchSequence { session: 3, number: 0x0102_0304_0506 };
-        WalRequest { sequence, wants: FetchPreference::References, changes }
+        WalRequest { sequence, wants: FetchPreference::References, fetcher: 2, download_mib: 300, changes }
     }
 
     fn response() -> WalResponse {
@@ -279,6 +294,7 @@ mod tests {
                 manifest_length: 141,
                 manifest_crc32c: 0xdead_beef,
             },
+            get_start: 1000,
             get_end: 4000,
             excluded: excluded.to_vec(),
         };
@@ -310,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn reference_without_exclusions_is_38_bytes() {
+    fn reference_without_exclusions_is_42_bytes() {
         let mut one = response();
         one.objects.truncate(1);
         let none = WalResponse { objects: Vec::new(), ..one.clone() };
@@ -337,12 +353,12 @@ mod tests {
     fn small_delta_takes_one_byte_per_partition() {
         let changes = (0..1000).map(|index| PartitionDelta { index, offset_delta: OffsetDelta::new(60), state: None });
         let request_tag = WalRequest { changes: changes.collect(), ..request() };
-        assert!(request_tag.encode().len() < 1030, "{} bytes", request_tag.encode().len());
+        assert!(request_tag.encode().len() < 1033, "{} bytes", request_tag.encode().len());
         let high_watermark = OffsetDelta::new(60);
         let log_start = OffsetDelta::ZERO;
         let updates = (0..1000).map(|index| WatermarkUpdate { index, high_watermark, log_start });
         let response_tag = WalResponse { referenced: (0..1000).collect(), updates: updates.collect(), ..response() };
-        assert!(response_tag.encode().len() < 1110, "{} bytes", response_tag.encode().len());
+        assert!(response_tag.encode().len() < 1118, "{} bytes", response_tag.encode().len());
     }
 
     #[test]
@@ -360,7 +376,7 @@ mod tests {
                 }
                 for object in WalResponse::decode(&corrupt).map_or(Vec::new(), |read| read.objects) {
                     assert!(object.get_end <= object.object.object_length);
-                    assert!(object.get_end > object.object.head_length());
+                    assert!(object.get_end > object.get_start && object.get_start >= object.object.head_length());
                 }
             }
         }
@@ -378,7 +394,7 @@ mod tests {
         assert!(WalResponse::decode(&[1, 0, 0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
         // This encodes one run of 200,000 indexes, with no entry for any of them.
         let run = [1, 1, 0xbe, 0x9a, 0x0c];
-        let request_tag = [&[1, 1][..], &[0; 16], &run].concat();
+        let request_tag = [&[1, 1][..], &[0; 18], &run].concat();
         assert_eq!(WalRequest::decode(&request_tag), Err(DecodeError::Truncated));
         let response_tag = [&[1, 0, 0][..], &run, &run].concat();
         assert_eq!(WalResponse::decode(&response_tag), Err(DecodeError::Truncated));

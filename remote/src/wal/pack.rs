@@ -3,9 +3,10 @@
 //! Shards enqueue [`ReadyRange`]s, and the [`Packer`] groups them into a [`FrozenPlan`]. It reads batch headers but
 //! never records, and performs no I/O.
 //!
-//! - An object is due when `upload_bytes` are queued, when its window of length `interval` ends, or earlier if waiting
-//!   is unlikely to add records (see [`window`]). An idle broker uploads nothing.
-//! - An object is frozen only when a PUT slot is free. Until then it keeps growing (R26).
+//! - An object is due when it is full (see [`pacing`]), when its window of length `interval` ends, or earlier if
+//!   waiting is unlikely to add records (see [`window`]). An idle broker uploads nothing.
+//! - An object is frozen only when a PUT slot is free. Until then it keeps growing (R26). A backlog of several full
+//!   objects is divided among the free slots.
 //! - While the PUT rate limit delays uploads ([`Packer::delay_until`]), the object grows until it is full or its oldest
 //!   range has waited for `delay_max`.
 //! - Ranges leave the queue in FIFO order, which preserves each partition's order and bounds the wait by the PUTs ahead
@@ -17,6 +18,7 @@
 //! - Relayed slices make an object due like any others. Their queue belongs to the caller, who adds them to the plan.
 
 mod merge;
+pub mod pacing;
 pub mod window;
 
 use std::collections::btree_map::Entry;
@@ -31,6 +33,7 @@ use usize_cast::FromUsize;
 
 use crate::limits::{OBJECT_BYTES_MAX, OBJECT_SLICES_MAX, QUEUE_BYTES_MAX, UPLOAD_BYTES};
 use crate::wal::batches;
+use pacing::Pace;
 use window::BatchingWindow;
 
 /// The IDs of a partition's followers, in ascending order.
@@ -192,6 +195,8 @@ pub struct Packer {
     relay_backlog: Option<RelayBacklog>,
     latest: Duration,
     delayed_until: Duration,
+    /// See [`Pace::extra_wait`].
+    extra_wait: Duration,
     window: BatchingWindow,
 }
 
@@ -212,16 +217,19 @@ impl Packer {
             relay_backlog: None,
             latest: Duration::ZERO,
             delayed_until: Duration::ZERO,
+            extra_wait: Duration::ZERO,
             window: BatchingWindow::new(config.interval),
         }
     }
 
-    /// Changes the length of a batching window and the size at which an object is due, also for the queued ranges.
+    /// Changes the length of a batching window and the pace, also for the queued ranges.
     ///
     /// # Panics
-    /// Unless `0 < upload_bytes <= object_bytes_max`.
-    pub fn set_batching(&mut self, interval: Duration, upload_bytes: usize) {
+    /// Unless `0 < pace.full_bytes <= object_bytes_max`.
+    pub fn set_batching(&mut self, interval: Duration, pace: Pace) {
+        let Pace { full_bytes: upload_bytes, extra_wait } = pace;
         assert!((1..=self.config.object_bytes_max).contains(&upload_bytes), "upload_bytes must fit in an object");
+        self.extra_wait = extra_wait;
         if interval != self.config.interval {
             self.window = BatchingWindow::new(interval);
         }
@@ -276,22 +284,32 @@ impl Packer {
             // The object is full, so waiting would not save a PUT.
             return Some(Duration::ZERO);
         }
-        let due = if self.queued_bytes() >= self.config.upload_bytes { oldest } else { self.window.due_at(oldest) };
-        let delayed = self.delayed_until.min(oldest + self.config.delay_max);
+        let (due, extra_wait) = if self.has_full_object() {
+            (oldest, Duration::ZERO)
+        } else {
+            (self.window.due_at(oldest), self.extra_wait)
+        };
+        let delayed = self.delayed_until.max(due + extra_wait).min(oldest + self.config.delay_max);
         Some(due.max(delayed).saturating_sub(now))
     }
 
-    /// Dequeues the next object if one is due and a PUT slot is free.
+    /// Returns whether enough is queued for an object that does not wait for its window.
+    pub fn has_full_object(&self) -> bool {
+        self.queued_bytes() >= self.config.upload_bytes
+    }
+
+    /// Dequeues the next object if one is due and a PUT slot is free. `slots_free` is the number of uploads that could
+    /// start now.
     pub fn freeze(&mut self, now: Duration, slots_free: usize) -> Option<FrozenPlan> {
         if slots_free == 0 || self.due(now)? > Duration::ZERO {
             return None;
         }
         let oldest_at = self.oldest_at()?;
         self.window.on_frozen(now);
-        if self.queued_bytes() < self.config.upload_bytes {
+        if !self.has_full_object() {
             self.window.take_token(now);
         }
-        let ranges = self.take_oldest();
+        let ranges = self.take_oldest(slots_free);
         let bytes = u64::from_usize(ranges.iter().map(|range| range.bytes.len()).sum());
         let slices = merge::slices(ranges);
         let merged_bytes: u64 = slices.iter().map(|slice| slice.length).sum();
@@ -299,12 +317,15 @@ impl Packer {
         Some(FrozenPlan { slices, relayed: Vec::new(), bytes, oldest_at, is_fill: false })
     }
 
-    /// Dequeues as many of the oldest ranges as fit into one object, and at least one if there is any.
-    fn take_oldest(&mut self) -> Vec<ReadyRange> {
+    /// Dequeues as many of the oldest ranges as fit into one object's share of the queue, and at least one if there is
+    /// any.
+    fn take_oldest(&mut self, slots_free: usize) -> Vec<ReadyRange> {
+        let objects = (self.queued_bytes / self.config.upload_bytes).clamp(1, slots_free);
+        let bytes_max = (self.queued_bytes / objects).min(self.config.object_bytes_max);
         let mut bytes = 0;
         let fitting = self.queue.iter().take(OBJECT_SLICES_MAX).take_while(|range| {
             bytes += range.bytes.len();
-            bytes <= self.config.object_bytes_max
+            bytes <= bytes_max
         });
         let count = fitting.count().max(1).min(self.queue.len());
         self.dequeue(count)

@@ -3,11 +3,12 @@
 //! After an upload completes, the leader adds the reference to its WAL index and includes it in fetch responses. The
 //! encoding is big-endian, like the Kafka protocol:
 //! ```text
-//! bucket u8 · broker i32 · stream_epoch i64 · sequence u64 · object_length u32 · manifest_length u32 · get_end u32 ·
-//! manifest_crc32c u32 · excluded: count uvarint, u32 each (indexes of slices that are not in the leader's log)
+//! bucket u8 · broker i32 · stream_epoch i64 · sequence u64 · object_length u32 · manifest_length u32 ·
+//! get_start u32 · get_end u32 · manifest_crc32c u32 ·
+//! excluded: count uvarint, u32 each (indexes of slices that are not in the leader's log)
 //! ```
-//! Decoding guarantees that `get_end` lies after the head and within the object, and that the bucket index is below
-//! `BUCKETS_MAX`.
+//! Decoding guarantees that `get_start..get_end` is not empty and lies after the head and within the object, and that
+//! the bucket index is below `BUCKETS_MAX`.
 
 use sakia_protocol::binary::{Binary, Cursor, DecodeError, put_varint_count};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
@@ -55,20 +56,35 @@ impl ObjectReference {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReferencedObject {
     pub object: ObjectReference,
-    /// The end position of the last slice that this follower needs. The follower downloads `0..get_end`.
+    /// The start position of the first slice that this follower needs.
+    pub get_start: u32,
+    /// The end position of the last slice that this follower needs.
     pub get_end: u32,
     /// The indexes of the slices that the follower must not append, in ascending order.
     pub excluded: Vec<u32>,
 }
 
+impl ReferencedObject {
+    /// Returns a reference to all slices of an object.
+    pub fn whole(object: ObjectReference) -> Self {
+        Self { object, get_start: object.head_length(), get_end: object.object_length, excluded: Vec::new() }
+    }
+
+    /// Returns the length of the head and of the range with the follower's slices.
+    pub fn needed_bytes(&self) -> u64 {
+        u64::from(self.object.head_length() + (self.get_end - self.get_start))
+    }
+}
+
 /// The encoded length of a reference without excluded slices.
-pub const REFERENCE_LENGTH_MIN: usize = 38;
+pub const REFERENCE_LENGTH_MIN: usize = 42;
 
 impl Binary for ReferencedObject {
     fn put(&self, out: &mut Vec<u8>) {
         assert!(self.excluded.len() <= EXCLUDED_SLICES_MAX, "too many excluded slices");
         assert!(self.excluded.is_sorted(), "excluded slices must be sorted");
-        assert!(self.get_end > self.object.head_length(), "the referenced range must include at least one slice");
+        assert!(self.get_start >= self.object.head_length(), "the referenced range must lie after the head");
+        assert!(self.get_end > self.get_start, "the referenced range must include at least one slice");
         assert!(self.get_end <= self.object.object_length, "the referenced range must lie within the object");
         self.object.bucket.put(out);
         self.object.broker.put(out);
@@ -76,6 +92,7 @@ impl Binary for ReferencedObject {
         self.object.sequence.put(out);
         self.object.object_length.put(out);
         self.object.manifest_length.put(out);
+        self.get_start.put(out);
         self.get_end.put(out);
         self.object.manifest_crc32c.put(out);
         put_varint_count(self.excluded.len(), out);
@@ -91,6 +108,7 @@ impl Binary for ReferencedObject {
         let sequence = input.read()?;
         let object_length: u32 = input.read()?;
         let manifest_length: u32 = input.read()?;
+        let get_start: u32 = input.read()?;
         let get_end: u32 = input.read()?;
         let manifest_crc32c = input.read()?;
         if usize::from(bucket) >= BUCKETS_MAX {
@@ -104,13 +122,13 @@ impl Binary for ReferencedObject {
         }
         let object =
             ObjectReference { bucket, broker, stream_epoch, sequence, object_length, manifest_length, manifest_crc32c };
-        if get_end <= object.head_length() || get_end > object_length {
-            return Err(DecodeError::Invalid("get end"));
+        if get_start < object.head_length() || get_end <= get_start || get_end > object_length {
+            return Err(DecodeError::Invalid("referenced range"));
         }
         let excluded = (0..input.varint_count()?).map(|_| input.read()).collect::<Result<Vec<u32>, _>>()?;
         if excluded.len() > EXCLUDED_SLICES_MAX || !excluded.is_sorted() {
             return Err(DecodeError::Invalid("excluded slices"));
         }
-        Ok(Self { object, get_end, excluded })
+        Ok(Self { object, get_start, get_end, excluded })
     }
 }

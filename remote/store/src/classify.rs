@@ -63,9 +63,32 @@ fn describe(failure: HttpFailure<'_>) -> String {
     };
     // Some errors of the SDKs span several lines.
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    match failure.code.and_then(advice).or_else(|| transport_advice(failure)) {
+    match message_advice(failure).or_else(|| failure.code.and_then(advice)).or_else(|| transport_advice(failure)) {
         Some(advice) => format!("{text}; {advice}"),
         None => text,
+    }
+}
+
+/// Returns advice for the rejections that share their error codes with others, and differ only in their messages.
+fn message_advice(failure: HttpFailure<'_>) -> Option<&'static str> {
+    if !matches!(failure.status, Some(400..=499 | 501)) {
+        return None;
+    }
+    let text = format!("{} {}", failure.code.unwrap_or_default(), failure.text).to_ascii_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
+    if mentions(&["content-sha256", "contentsha256", "unsigned-payload", "unsigned payload"]) {
+        Some("if the store demands signed payloads, add `sign-payload=true` to its s3:// URL")
+    } else if mentions(&["checksum", "content-md5", "contentmd5"]) && mentions(&["missing", "require"]) {
+        Some("the store demands checksums; add `checksum=crc32c` to its s3:// URL")
+    } else if mentions(&["vpc endpoint policy"]) {
+        Some("allow this bucket and action in the policy of the VPC endpoint")
+    } else if mentions(&["explicit deny in a resource-based policy"]) {
+        Some(
+            "check the bucket policy; if it requires a VPC endpoint, add the gateway endpoint to this host's route \
+             table, and list the bucket's host in NO_PROXY",
+        )
+    } else {
+        None
     }
 }
 
@@ -80,9 +103,11 @@ fn advice(code: &str) -> Option<&'static str> {
             Some("set the `region` parameter of the URL to the bucket's region")
         }
         "RequestTimeTooSkewed" => Some("synchronize this machine's clock"),
-        "AccessDenied" => {
-            Some("grant these credentials permission to read, write, list and delete objects in the bucket")
-        }
+        // S3 Express does not say which policy has denied a request.
+        "AccessDenied" => Some(
+            "grant these credentials permission to read, write, list and delete objects in the bucket, and use the \
+             VPC endpoint if the bucket policy requires one",
+        ),
         "AuthenticationFailed" => Some("check the account in the URL and AZURE_STORAGE_ACCOUNT_KEY"),
         "AuthorizationPermissionMismatch" => {
             Some("grant this identity the Storage Blob Data Contributor role on the container")
@@ -106,15 +131,20 @@ fn transport_advice(failure: HttpFailure<'_>) -> Option<&'static str> {
     match failure.status {
         Some(301 | 307) => Some("check the `region` and `endpoint` parameters of the URL"),
         Some(401 | 403) => Some("check the credentials and their permissions for the bucket"),
+        Some(407) => Some("check the user and password in HTTP_PROXY"),
         Some(_) => None,
         // The message about missing credentials has its own advice, and may quote the failure of a credential source.
         None if mentions(&["credentials"]) => None,
+        None if mentions(&["through the proxy"]) && !mentions(&["certificate"]) => {
+            Some("check HTTPS_PROXY or HTTP_PROXY, or list the store's host in NO_PROXY")
+        }
         None if mentions(&["dns error", "failed to lookup address"]) => {
             Some("check the host name in the `endpoint` or `region` parameter of the URL, and this machine's DNS")
         }
-        None if mentions(&["certificate"]) => {
-            Some("use the host name of the certificate in `endpoint`, and trust its issuer with SSL_CERT_FILE")
-        }
+        None if mentions(&["certificate"]) => Some(
+            "use the host name of the certificate in `endpoint`, and trust its issuer with SSL_CERT_FILE, or with \
+             AWS_CA_BUNDLE, which takes precedence",
+        ),
         None if mentions(&["corrupt message", "tls", "handshake"]) => {
             Some("the TLS handshake failed; check whether `endpoint` must begin with http:// instead of https://")
         }
@@ -281,6 +311,25 @@ mod tests {
             let message = kind(403, Some(code)).to_string();
             assert!(message.contains(code) && message.contains(part), "{message}");
         }
+    }
+
+    #[test]
+    fn demands_of_a_store_or_policy_name_the_remedy() {
+        let message = |status, code, text| classify(HttpFailure { status: Some(status), code, text }).to_string();
+        for (status, code, text, remedy) in [
+            (400, "InvalidRequest", "Missing required header for this request: Content-MD5", "`checksum=crc32c`"),
+            (400, "InvalidRequest", "Content-MD5 OR x-amz-checksum- HTTP header is required", "`checksum=crc32c`"),
+            (411, "MissingContentMD5", "", "`checksum=crc32c`"),
+            (400, "XAmzContentSHA256Mismatch", "", "`sign-payload=true`"),
+            (501, "NotImplemented", "UNSIGNED-PAYLOAD is not supported", "`sign-payload=true`"),
+            (403, "AccessDenied", "because no VPC endpoint policy allows the action", "policy of the VPC endpoint"),
+            (403, "AccessDenied", "with an explicit deny in a resource-based policy", "route table"),
+            (403, "AccessDenied", "Access Denied", "VPC endpoint"),
+        ] {
+            assert!(message(status, Some(code), text).contains(remedy), "{code}: {text}");
+        }
+        assert!(message(407, None, "").contains("HTTP_PROXY"));
+        assert!(!message(400, Some("BadDigest"), "The checksum does not match").contains("checksum=crc32c"));
     }
 
     #[test]

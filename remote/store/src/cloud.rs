@@ -9,6 +9,7 @@
 
 mod client;
 mod credentials;
+mod gcs_settings;
 pub mod http;
 pub mod page_tokens;
 
@@ -18,13 +19,15 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use object_store::RetryConfig;
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::client::HttpConnector;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::{ClientOptions, RetryConfig};
 use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::url::{AzUrl, GsUrl};
 
 use self::client::{CloudClient, Pagination};
+use self::gcs_settings::GcsSettingsReader;
 use super::credentials::Rejections;
 use super::threads::ThreadedStore;
 use http::Connector;
@@ -73,12 +76,15 @@ pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
         .with_base_url(url.service())
         .with_retry(no_retries())
         .with_http_connector(Connector::new(config, Arc::clone(&rejections)));
+    let connector = Connector::new(config, Arc::clone(&rejections));
     let template = builder.clone();
     let build = move || Ok(Arc::clone(template.clone().build()?.credentials()));
     let credentials = credentials::cached(&url.bucket, google_key_files(&builder, config), rejections, build)?;
-    let builder = builder.with_credentials(credentials);
+    let builder = builder.with_credentials(Arc::clone(&credentials));
     ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
-        Ok(CloudClient::new(builder.clone().build()?, Pagination::StartAfterKey, metrics))
+        let http = connector.connect(&ClientOptions::new())?;
+        let settings = GcsSettingsReader { url: url.clone(), http, credentials: Arc::clone(&credentials) };
+        Ok(CloudClient::new(builder.clone().build()?, Pagination::StartAfterKey, metrics).with_gcs_settings(settings))
     })
 }
 

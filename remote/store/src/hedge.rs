@@ -4,15 +4,18 @@
 //! after [`HedgePolicy::delay`]. This module performs no I/O.
 //!
 //! A token bucket limits hedges to `percent_max` percent of requests, plus a burst of `BURST`. This bounds the extra
-//! load and cost when the store becomes slow for all requests.
+//! load and cost when the store becomes slow for all requests. The delay is chosen so that a steady store uses half of
+//! that budget. With a shorter one, requests that are only a little slow would leave nothing for the slowest.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The number of recent latencies from which the percentile is computed.
-const SAMPLES: usize = 256;
+use usize_cast::IntoUsize;
 
-/// The minimum number of samples for a meaningful 95th percentile.
+/// The number of recent latencies from which the percentile is computed.
+const SAMPLES: usize = 400;
+
+/// The minimum number of samples for a meaningful percentile.
 const SAMPLES_MIN: usize = 40;
 
 /// The number of responses after which the percentile is recomputed.
@@ -24,13 +27,13 @@ const BURST: u64 = 4;
 /// The minimum hedging delay. Shorter delays would react to scheduling noise.
 const DELAY_MIN: Duration = Duration::from_millis(2);
 
-/// Tracks the moving 95th percentile latency and the hedging budget for one kind of request.
+/// Tracks the recent latencies and the hedging budget for one kind of request.
 #[derive(Clone, Debug)]
 pub struct HedgePolicy {
     percent_max: u64,
     latencies: VecDeque<Duration>,
     since_refresh: usize,
-    p95: Option<Duration>,
+    delay: Option<Duration>,
     /// The remaining budget, in hundredths of a request.
     tokens: u64,
 }
@@ -38,7 +41,7 @@ pub struct HedgePolicy {
 impl HedgePolicy {
     /// Creates a policy that hedges at most `percent_max` percent of requests. Zero disables hedging.
     pub fn new(percent_max: u64) -> Self {
-        Self { percent_max, latencies: VecDeque::new(), since_refresh: 0, p95: None, tokens: 0 }
+        Self { percent_max, latencies: VecDeque::new(), since_refresh: 0, delay: None, tokens: 0 }
     }
 
     /// Records the latency of a successful request, measured from its first attempt.
@@ -53,7 +56,9 @@ impl HedgePolicy {
             self.since_refresh = 0;
             let mut sorted: Vec<Duration> = self.latencies.iter().copied().collect();
             sorted.sort_unstable();
-            self.p95 = Some(sorted[sorted.len() * 95 / 100]);
+            let of_slowest = |per_mille: usize| sorted[sorted.len() - (sorted.len() * per_mille / 1000).max(1)];
+            // If more requests stall than the budget covers, the higher percentile is itself a stall.
+            self.delay = Some(of_slowest(self.percent_max.min(100).into_usize() * 5).min(2 * of_slowest(50)));
         }
     }
 
@@ -62,7 +67,7 @@ impl HedgePolicy {
         if self.percent_max == 0 {
             return None;
         }
-        Some(self.p95?.max(DELAY_MIN))
+        Some(self.delay?.max(DELAY_MIN))
     }
 
     /// Takes the budget for one hedge, and returns whether enough was available.
@@ -77,21 +82,24 @@ impl HedgePolicy {
 
 #[cfg(test)]
 mod tests {
+    use sakia_io::sim::Random;
+    use sakia_remote::cost::Verb;
+    use sakia_remote::profile::StoreProfile;
+
     use super::*;
-    use usize_cast::IntoUsize;
 
     fn ms(number: u64) -> Duration {
         Duration::from_millis(number)
     }
 
     #[test]
-    fn delay_tracks_moving_95th_percentile() {
+    fn delay_tracks_recent_latencies() {
         let mut hedge = HedgePolicy::new(5);
         assert_eq!(hedge.delay(), None, "there are no samples yet");
         for number in 0..400 {
             hedge.record_latency(if number % 10 == 0 { ms(40) } else { ms(5) });
         }
-        assert_eq!(hedge.delay(), Some(ms(40)), "a tenth of the requests are slow, which sets the 95th percentile");
+        assert_eq!(hedge.delay(), Some(ms(40)), "a tenth of the requests are slow");
         for _ in 0..SAMPLES + REFRESH {
             hedge.record_latency(ms(6));
         }
@@ -100,6 +108,28 @@ mod tests {
             hedge.record_latency(Duration::from_micros(300));
         }
         assert_eq!(hedge.delay(), Some(DELAY_MIN));
+    }
+
+    #[test]
+    fn budget_is_kept_for_the_slowest_requests() {
+        let mut random = Random::seeded(1);
+        let mut hedge = HedgePolicy::new(2);
+        let mut requests = Vec::new();
+        for _ in 0..20_000 {
+            let latency = StoreProfile::S3_STANDARD.draw_latency(Verb::Get, 500_000, || random.next_u64());
+            requests.push((latency, hedge.delay().is_some_and(|delay| latency > delay) && hedge.try_acquire()));
+            hedge.record_latency(latency);
+        }
+        requests.sort_unstable();
+        let hedged = |slowest| requests.iter().rev().take(slowest).filter(|(_, is_hedged)| *is_hedged).count();
+        assert!(hedged(60) >= 54 && hedged(20_000) <= 250, "{} and {}", hedged(60), hedged(20_000));
+    }
+
+    #[test]
+    fn frequent_stalls_do_not_raise_the_delay_to_their_own_length() {
+        let mut hedge = HedgePolicy::new(2);
+        (0..1000).for_each(|number| hedge.record_latency(if number % 50 == 0 { ms(1000) } else { ms(5) }));
+        assert_eq!(hedge.delay(), Some(ms(10)));
     }
 
     #[test]

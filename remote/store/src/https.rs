@@ -1,26 +1,29 @@
 //! The HTTP client of the S3, GCS and Azure stores, and of their credential providers.
 //!
-//! It trusts the CAs of the operating system, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. A thread reads them
-//! again periodically, so a running broker follows a rotated CA bundle.
+//! The module `trust` verifies the certificates of servers, and `proxy` decides which requests go through a proxy.
 
-use std::io;
+pub(crate) mod proxy;
+mod trust;
+
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper::Uri;
 use hyper::body::Body;
+use hyper::header::PROXY_AUTHORIZATION;
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper::{Request, Uri};
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
-use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::legacy::connect::{self, Connected};
+use hyper_util::client::legacy::{Client, ResponseFuture};
+use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::ClientConfig;
+use rustls::client::Resumption;
 use sakia_io::Resolver;
 use sakia_io::limits::CONNECTION_ATTEMPT_DELAY;
 use sakia_remote::limits::{CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
@@ -29,32 +32,50 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tower_service::Service;
-use tracing::{info, warn};
 
-/// The time between two reads of the trusted certificates.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) use self::trust::TrustStore;
+use self::trust::Verifier;
+use crate::classify::error_chain;
 
 /// The maximum number of connections per client that have outlived their requests. Further ones are closed.
 const SPARE_CONNECTIONS_MAX: usize = 16;
 
-/// The trusted certificates, which all store threads share. They are first read for the first TLS handshake.
-static TRUST: LazyLock<Mutex<Trust>> = LazyLock::new(|| {
-    let mut trust = Trust { certificates: Vec::new(), roots: Arc::new(RootCertStore::empty()) };
-    trust.update(rustls_native_certs::load_native_certs());
-    if let Err(error) = std::thread::Builder::new().name("store-trust".to_owned()).spawn(Trust::run_reload_loop) {
-        warn!(%error, "failed to start the thread that reloads the system's CA certificates");
-    }
-    Mutex::new(trust)
-});
+/// How long new connections stay with an address that works, after another one has not accepted a connection.
+const ROTATION_PAUSE: Duration = Duration::from_mins(1);
 
-pub(crate) type HttpsClient<B> = Client<TimeoutConnector, B>;
+/// A pool of connections, which clones share.
+#[derive(Debug)]
+pub(crate) struct HttpsClient<B>(Client<TimeoutConnector, B>);
+
+impl<B> Clone for HttpsClient<B> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<B: Body<Data: Send, Error: Into<ConnectError>> + Send + Unpin + 'static> HttpsClient<B> {
+    pub(crate) fn request(&self, mut request: Request<B>) -> ResponseFuture {
+        // A tunnel is authorized when it is opened. The store at its end must not see the proxy's password.
+        if !is_https(request.uri())
+            && let Ok(Some(proxy)) = proxy::select(request.uri())
+            && let Some(authorization) = proxy.basic_auth()
+        {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, authorization.clone());
+        }
+        self.0.request(request)
+    }
+}
+
+fn is_https(uri: &Uri) -> bool {
+    uri.scheme_str() == Some("https")
+}
 
 /// Returns a client for `http://` and `https://` URLs, with a connection pool of its own.
 ///
 /// The caller applies `request_timeout`. The client needs it only to decide how long a request waits for a connection.
-pub(crate) fn client<B: Body<Data: Send> + Send>(request_timeout: Duration) -> HttpsClient<B> {
+pub(crate) fn client<B: Body<Data: Send> + Send>(request_timeout: Duration, trust: Arc<TrustStore>) -> HttpsClient<B> {
     let provider = sakia_crypto::provider();
-    let verifier = SystemVerifier { algorithms: provider.signature_verification_algorithms };
+    let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms };
     let mut tls = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .expect("the provider has cipher suites for the default versions")
@@ -64,13 +85,14 @@ pub(crate) fn client<B: Body<Data: Send> + Send>(request_timeout: Duration) -> H
     // A resumed session is not verified again, so it would outlast the removal of its CA.
     tls.resumption = Resumption::disabled();
     // Idle connections are closed before the store closes them, which is after about 20 s.
-    Client::builder(TokioExecutor::new())
+    let pool = Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(CONNECTION_IDLE_MAX)
-        .build(TimeoutConnector::new(tls, request_timeout))
+        .build(TimeoutConnector::new(tls, request_timeout));
+    HttpsClient(pool)
 }
 
-type Connection = MaybeHttpsStream<TokioIo<TcpStream>>;
+type Connection = MaybeHttpsStream<Socket>;
 type ConnectError = Box<dyn std::error::Error + Send + Sync>;
 type Connecting = Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> + Send>>;
 
@@ -79,13 +101,14 @@ type Connecting = Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> 
 /// A request that times out closes its connection. If the handshakes took most of its time, every retry would therefore
 /// fail in the same way. Instead, a request waits for at most half of its timeout, and a later one gets the connection.
 #[derive(Clone, Debug)]
-pub(crate) struct TimeoutConnector {
+struct TimeoutConnector {
     tls: Arc<ClientConfig>,
     /// How long a request waits for the TCP and TLS handshakes. It does not include the DNS lookup.
     wait: Duration,
     spares: Arc<Mutex<Vec<SpareConnection>>>,
     /// A connection holds a permit from the failure of its request until another request takes it.
     spare_permits: Arc<Semaphore>,
+    rotation: Arc<Mutex<AddressRotation>>,
 }
 
 /// A connection that was established too late for the request that opened it.
@@ -105,6 +128,7 @@ impl TimeoutConnector {
             wait: CONNECT_TIMEOUT.min(request_timeout / 2),
             spares: Arc::default(),
             spare_permits: Arc::new(Semaphore::new(SPARE_CONNECTIONS_MAX)),
+            rotation: Arc::default(),
         }
     }
 
@@ -112,12 +136,34 @@ impl TimeoutConnector {
         if let Some(connection) = self.take_spare(&origin) {
             return Ok(connection);
         }
-        let host = origin.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = origin.port_u16().unwrap_or(if origin.scheme_str() == Some("https") { 443 } else { 80 });
+        let Some(proxy) = proxy::select(&origin)? else { return self.open(origin, None).await };
+        let outcome = self.open(origin, Some(&proxy)).await;
+        outcome.map_err(|error| format!("through the proxy {}: {}", proxy.uri(), error_chain(&*error)).into())
+    }
+
+    async fn open(self, origin: Uri, proxy: Option<&Intercept>) -> Result<Connection, ConnectError> {
+        let next_hop = proxy.map_or(&origin, Intercept::uri);
+        let host = proxy::host_of(next_hop);
+        let port = next_hop.port_u16().unwrap_or(if is_https(next_hop) { 443 } else { 80 });
         let resolution = Resolver::system().resolve(host, port, sleep).await;
         let addresses = resolution.map_err(|error| format!("dns error: {error}"))?.addresses;
-        let sockets = TcpConnector { host: host.to_owned(), addresses };
-        let mut connecting = HttpsConnector::from((sockets, Arc::clone(&self.tls))).call(origin.clone());
+        let sockets = TcpConnector {
+            host: host.to_owned(),
+            addresses,
+            rotation: Arc::clone(&self.rotation),
+            is_forwarded: proxy.is_some() && !is_https(&origin),
+        };
+        let tls = Arc::clone(&self.tls);
+        let mut connecting = match proxy {
+            Some(proxy) if is_https(&origin) => {
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), sockets);
+                if let Some(authorization) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(authorization.clone());
+                }
+                HttpsConnector::from((tunnel, tls)).call(origin.clone())
+            }
+            _ => HttpsConnector::from((sockets, tls)).call(origin.clone()),
+        };
         if let Ok(outcome) = timeout(self.wait, &mut connecting).await {
             return outcome;
         }
@@ -165,10 +211,12 @@ impl Service<Uri> for TimeoutConnector {
 struct TcpConnector {
     host: String,
     addresses: Vec<SocketAddr>,
+    rotation: Arc<Mutex<AddressRotation>>,
+    is_forwarded: bool,
 }
 
 impl Service<Uri> for TcpConnector {
-    type Response = TokioIo<TcpStream>;
+    type Response = Socket;
     type Error = String;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, String>> + Send>>;
 
@@ -178,14 +226,15 @@ impl Service<Uri> for TcpConnector {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let connecting = self.clone().connect();
-        Box::pin(async { connecting.await.map(TokioIo::new).map_err(|error| format!("tcp connect error: {error}")) })
+        Box::pin(async { connecting.await.map_err(|error| format!("tcp connect error: {error}")) })
     }
 }
 
 impl TcpConnector {
     /// Tries the addresses as [`sakia_io::Stream::connect`] does. The client of hyper would abandon each of them after
     /// its share of the timeout, which is less than a slow round trip for the eight addresses of S3.
-    async fn connect(self) -> io::Result<TcpStream> {
+    async fn connect(mut self) -> io::Result<Socket> {
+        self.rotation.lock().unwrap_or_else(PoisonError::into_inner).apply(&mut self.addresses, Instant::now());
         let mut untried = self.addresses.iter();
         let mut attempts = JoinSet::new();
         let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
@@ -200,9 +249,10 @@ impl TcpConnector {
                     let peer = stream.peer_addr()?.ip();
                     if peer != self.addresses[0].ip() {
                         Resolver::system().prefer(&self.host, peer);
+                        self.rotation.lock().unwrap_or_else(PoisonError::into_inner).pause(Instant::now());
                     }
                     stream.set_nodelay(true)?;
-                    return Ok(stream);
+                    return Ok(Socket { stream: TokioIo::new(stream), is_forwarded: self.is_forwarded });
                 }
                 Err(error) => failure = error,
             }
@@ -210,104 +260,124 @@ impl TcpConnector {
     }
 }
 
-struct Trust {
-    /// The certificates as they were last read, including the unusable ones.
-    certificates: Vec<CertificateDer<'static>>,
-    roots: Arc<RootCertStore>,
+/// Spreads the connections of a client over the addresses of its host.
+///
+/// A hedge never shares the connection of the slow request, so it is then likely to reach another server as well. The
+/// system's resolver sorts the addresses, and may put the same one first every time.
+#[derive(Debug, Default)]
+struct AddressRotation {
+    connections: usize,
+    paused_until: Option<Instant>,
 }
 
-impl Trust {
-    fn lock() -> MutexGuard<'static, Self> {
-        TRUST.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn run_reload_loop() {
-        loop {
-            std::thread::sleep(RELOAD_INTERVAL);
-            let loaded = rustls_native_certs::load_native_certs();
-            Self::lock().update(loaded);
-        }
-    }
-
-    /// Replaces the roots, unless nothing could be read, as happens while a file is being replaced.
-    fn update(&mut self, loaded: rustls_native_certs::CertificateResult) {
-        if !loaded.certs.is_empty() && loaded.certs == self.certificates {
+impl AddressRotation {
+    /// Moves the next address to the front. It has the family of the first one, because the other may have no route.
+    fn apply(&mut self, addresses: &mut [SocketAddr], now: Instant) {
+        if self.paused_until.is_some_and(|end| now < end) {
             return;
         }
-        for error in &loaded.errors {
-            warn!(%error, "skipped a part of the system's CA certificates");
-        }
-        let mut roots = RootCertStore::empty();
-        for certificate in &loaded.certs {
-            if let Err(error) = roots.add(certificate.clone()) {
-                warn!(%error, "skipped one of the system's CA certificates");
-            }
-        }
-        if roots.is_empty() {
-            return;
-        }
-        if !self.roots.is_empty() {
-            let removed = self.certificates.iter().filter(|it| !loaded.certs.contains(it)).count();
-            info!(trusted = roots.len(), removed, "reloaded the system's CA certificates for object stores");
-        }
-        self.certificates = loaded.certs;
-        self.roots = Arc::new(roots);
+        let has_first_family = |&index: &usize| addresses[index].is_ipv4() == addresses[0].is_ipv4();
+        let candidates: Vec<usize> = (0..addresses.len()).filter(has_first_family).collect();
+        addresses[..=candidates[self.connections % candidates.len()]].rotate_right(1);
+        self.connections += 1;
+    }
+
+    /// Keeps the resolver's order for a while, so that a dead address does not delay a share of all connections.
+    fn pause(&mut self, now: Instant) {
+        self.paused_until = Some(now + ROTATION_PAUSE);
     }
 }
 
-/// Applies the checks of rustls with the current roots.
+/// A TCP connection to a store or to a proxy.
 #[derive(Debug)]
-struct SystemVerifier {
-    algorithms: WebPkiSupportedAlgorithms,
+struct Socket {
+    stream: TokioIo<TcpStream>,
+    /// Whether a proxy forwards the requests, which must then contain the whole URL. This is false for a tunnel.
+    is_forwarded: bool,
 }
 
-impl ServerCertVerifier for SystemVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let roots = Arc::clone(&Trust::lock().roots);
-        if roots.is_empty() {
-            return Err(Error::General("no CA is trusted; install ca-certificates or set SSL_CERT_FILE".to_owned()));
-        }
-        let leaf = ParsedCertificate::try_from(end_entity)?;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, self.algorithms.all)?;
-        verify_server_name(&leaf, server_name)?;
-        Ok(ServerCertVerified::assertion())
+impl connect::Connection for Socket {
+    fn connected(&self) -> Connected {
+        self.stream.connected().proxy(self.is_forwarded)
+    }
+}
+
+impl Read for Socket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl Write for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.algorithms)
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
     }
 
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpSocket;
+    use rustls::RootCertStore;
+    use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
+
+    #[test]
+    fn rotation_stays_within_the_first_address_family_and_resumes_after_a_pause() {
+        let resolved: [SocketAddr; 4] =
+            ["1.0.0.1:1", "[1::]:2", "1.0.0.2:3", "1.0.0.3:4"].map(|it| it.parse().unwrap());
+        let ports = |rotation: &mut AddressRotation, now| {
+            let mut addresses = resolved;
+            rotation.apply(&mut addresses, now);
+            addresses.map(|address| address.port())
+        };
+        let mut rotation = AddressRotation::default();
+        let now = Instant::now();
+        for expected in [[1, 2, 3, 4], [3, 1, 2, 4], [4, 1, 2, 3], [1, 2, 3, 4]] {
+            assert_eq!(ports(&mut rotation, now), expected);
+        }
+        rotation.pause(now);
+        assert_eq!(ports(&mut rotation, now), [1, 2, 3, 4]);
+        assert_eq!(ports(&mut rotation, now + ROTATION_PAUSE), [3, 1, 2, 4]);
+    }
+
+    #[test]
+    fn connections_alternate_between_addresses_until_one_fails() {
+        let test = async {
+            let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let second = TcpListener::bind("127.0.0.2:0").await.unwrap();
+            let addresses = vec![first.local_addr().unwrap(), second.local_addr().unwrap()];
+            let connector =
+                TcpConnector { host: "store".to_owned(), addresses, rotation: Arc::default(), is_forwarded: false };
+            let next_peer = async || connector.clone().connect().await.unwrap().stream.inner().peer_addr().unwrap();
+            for index in [0, 1, 0] {
+                assert_eq!(next_peer().await, connector.addresses[index]);
+            }
+            drop(second);
+            assert_eq!(next_peer().await, connector.addresses[0]);
+            assert!(connector.rotation.lock().unwrap().paused_until.is_some());
+        };
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
+    }
 
     #[test]
     fn retry_gets_a_connection_whose_handshake_has_outlasted_its_request() {

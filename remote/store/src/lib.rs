@@ -29,6 +29,7 @@ pub mod ownership;
 pub mod pages;
 pub mod path;
 pub mod probe;
+pub mod renewal;
 pub mod retry;
 #[cfg(feature = "s3")]
 pub mod s3;
@@ -40,12 +41,13 @@ pub mod upload;
 #[cfg(any(feature = "file", feature = "s3"))]
 mod walk_cache;
 
-use std::future::Future;
+use std::future::{Future, ready};
 use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use sakia_remote::bucket_settings::BucketSettings;
 use sakia_remote::cost::{Purpose, StoreMetrics};
 use sakia_remote::request::{Listing, Put, StoreError};
 #[cfg(feature = "sim")]
@@ -79,6 +81,12 @@ pub trait ObjectStore {
 
     /// Returns one page of the keys that start with `prefix` and sort after `after`.
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing>;
+
+    /// Returns what the store reveals about the bucket's settings. S3 reveals them in its responses to PUTs, so the
+    /// caller must have written an object recently.
+    fn settings(&self) -> StoreFuture<BucketSettings> {
+        Box::pin(ready(Ok(BucketSettings::default())))
+    }
 
     /// Returns a client for the same bucket whose requests are attributed to `purpose`.
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore>;

@@ -29,7 +29,13 @@ pub enum OpenError {
     /// The buckets have different key prefixes. Keys are built from a single prefix for all buckets.
     #[error("remote.wal.storage.url: all buckets must use the same key prefix")]
     PrefixMismatch,
-    /// The directory of a file store, or the credential configuration, is unusable.
+    /// The variable with this name requests encryption from other S3 clients, and would have no effect.
+    #[error(
+        "{0} is not supported; unset it, and request encryption with `sse=AES256`, or `sse=aws:kms` and \
+         `sse-kms-key-id`, in the URL"
+    )]
+    EncryptionVariable(String),
+    /// The directory of a file store, or the configuration of the provider's client, is unusable.
     #[error(transparent)]
     Store(#[from] io::Error),
 }
@@ -37,10 +43,11 @@ pub enum OpenError {
 /// Opens the store at `url` with `threads` store threads whose names start with `thread_name`. `variables` contains the
 /// process environment.
 ///
-/// No request is sent yet, but the directory of a file store is checked.
+/// No request is sent to the store yet, but the directory of a file store is checked.
 ///
 /// # Errors
-/// [`OpenError::Url`] if the URL is invalid, or [`OpenError::Store`] if the store cannot be initialized.
+/// [`OpenError::Url`] if the URL is invalid, [`OpenError::EncryptionVariable`] if a variable requests encryption from
+/// an S3 store, or [`OpenError::Store`] if the store cannot be initialized.
 pub fn open(
     url: &str,
     thread_name: String,
@@ -56,6 +63,9 @@ pub fn open(
         |thread_name, variables| CloudConfig { threads, thread_name, attempt_timeout, ..CloudConfig::new(variables) };
     let store = match url {
         StorageUrl::S3(url) => {
+            if let Some((name, _)) = variables.iter().find(|(name, value)| requests_encryption(name, value)) {
+                return Err(OpenError::EncryptionVariable(name.clone()));
+            }
             let variable = |name: &str| variables.iter().find(|(set, _)| set == name).map(|(_, value)| value.clone());
             let credentials = S3Credentials::from_environment(variable);
             s3::open(&S3Config { threads, thread_name, attempt_timeout, ..S3Config::new(url, credentials) })
@@ -67,6 +77,13 @@ pub fn open(
         }
     };
     Ok(OpenedStore { store: store?, url: text, prefix, is_zonal })
+}
+
+/// Returns whether a variable is one like `AWS_SERVER_SIDE_ENCRYPTION` or `AWS_SSE_KMS_KEY_ID`, and is turned on.
+fn requests_encryption(name: &str, value: &str) -> bool {
+    let Some(setting) = name.strip_prefix("AWS_S3_").or_else(|| name.strip_prefix("AWS_")) else { return false };
+    let is_off = ["", "false", "none"].iter().any(|off| value.eq_ignore_ascii_case(off));
+    !is_off && ["SSE", "SERVER_SIDE_ENCRYPTION", "ENCRYPTION"].iter().any(|prefix| setting.starts_with(prefix))
 }
 
 /// Opens all buckets listed in `remote.wal.storage.url`, in index order. The stores share their request counters.

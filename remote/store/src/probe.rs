@@ -65,7 +65,7 @@ pub enum MissingCapability {
     List { reason: String },
     #[error(
         "the store does not delete objects ({reason}), so storage costs will grow without bound; grant \
-             permission to delete, or configure a lifecycle rule that expires objects"
+             permission to delete"
     )]
     Delete { reason: String },
 }

@@ -2,7 +2,7 @@
 //!
 //! Requests run on store threads. PUTs and GETs are sent with hyper, and all others with the AWS SDK, which also
 //! creates the sessions that S3 Express requires. If no static credentials are configured, they are loaded from the
-//! SDK's default provider chain.
+//! SDK's default provider chain. What the URL leaves open comes from the `AWS_*` variables and the AWS profile.
 
 mod body;
 mod client;
@@ -10,6 +10,8 @@ mod credentials;
 mod directory;
 mod encryption;
 mod http;
+mod location;
+mod settings;
 mod signer;
 mod transfer;
 
@@ -22,6 +24,8 @@ use sakia_remote::url::S3Url;
 use self::client::S3Client;
 use self::credentials::CachingProvider;
 use self::encryption::RequiredEncryption;
+use self::location::BucketLocation;
+use self::settings::ObservedSettings;
 use super::threads::ThreadedStore;
 
 /// Static AWS credentials for signing requests.
@@ -81,14 +85,18 @@ impl S3Config {
     }
 }
 
-/// Starts the store threads for an S3 bucket. No request is sent yet.
+/// Starts the store threads for an S3 bucket. No request is sent to the bucket yet.
+///
+/// If neither a region nor an endpoint is configured, this waits for the instance metadata service, for up to 5 s.
 ///
 /// # Errors
-/// If a store thread or its runtime cannot be started.
+/// If the region is unknown, if the AWS variables or the profile are unusable, or if a thread cannot be started.
 pub fn open(config: &S3Config) -> io::Result<ThreadedStore> {
     let encryption = RequiredEncryption::new(config.url.encryption.clone());
-    let provider = CachingProvider::new(&config.url);
+    let location = BucketLocation::load(&config.url)?;
+    let provider = CachingProvider::new(&location);
+    let settings = ObservedSettings::default();
     ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
-        Ok(S3Client::new(config, encryption.clone(), provider.clone(), metrics))
+        Ok(S3Client::new(config, &location, encryption.clone(), provider.clone(), settings.clone(), metrics))
     })
 }

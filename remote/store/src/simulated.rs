@@ -18,31 +18,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::WALL_CLOCK_START_MS;
 use sakia_io::{now, sleep};
+use sakia_remote::bucket_settings::BucketSettings;
 use sakia_remote::cost::{Purpose, StatusClass, StoreCounts, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::DELETE_KEYS_MAX;
+use sakia_remote::profile::StoreProfile;
 use sakia_remote::request::{ListedObject, Listing, Put, StoreError};
 use usize_cast::FromUsize;
 
 use self::bucket::State;
 use super::{ObjectStore, StoreFuture};
 
-/// The base request latencies. Each attempt takes between 0.8 and 1.6 times its base latency.
-#[derive(Clone, Copy, Debug)]
-pub struct Latency {
-    /// The base latency of a PUT.
-    pub put: Duration,
-    /// The base latency of all other requests.
-    pub get: Duration,
-    /// How long a client waits for a response before the attempt times out.
-    pub attempt_timeout: Duration,
-}
+/// The profile of [`SimulatedBucket::new`]. An attempt on an ideal store takes between 0.8 and 1.6 times its latency,
+/// so that requests overtake each other.
+pub const DEFAULT_PROFILE: StoreProfile = StoreProfile::ideal(Duration::from_millis(5), Duration::from_millis(4));
 
-impl Default for Latency {
-    fn default() -> Self {
-        Self { put: Duration::from_millis(5), get: Duration::from_millis(4), attempt_timeout: Duration::from_secs(2) }
-    }
-}
+/// How long a client waits for a response before the attempt times out.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The availability of the bucket to all clients.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -79,9 +71,10 @@ pub struct Faults {
     pub stalls_per_mille: u32,
     /// Extra latency for every attempt.
     pub extra_latency: Duration,
-    /// Extra latency for connecting, paid by a client's first request and after it has been idle for
-    /// `CONNECTION_IDLE_MAX`.
+    /// Extra latency for connecting, paid by a client's first request and after its connection was closed.
     pub connect_latency: Duration,
+    /// The settings that the bucket reports. They do not change its behaviour.
+    pub settings: BucketSettings,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -103,11 +96,11 @@ pub struct SimulatedBucket {
 impl SimulatedBucket {
     /// Creates an empty bucket with default latencies. `seed` determines all of its random behaviour.
     pub fn new(seed: u64) -> Self {
-        Self::with_latency(seed, Latency::default())
+        Self::with_profile(seed, DEFAULT_PROFILE)
     }
 
-    pub fn with_latency(seed: u64, latency: Latency) -> Self {
-        Self { state: Arc::new(Mutex::new(State::new(seed, latency))), ledger: StoreMetrics::default() }
+    pub fn with_profile(seed: u64, profile: StoreProfile) -> Self {
+        Self { state: Arc::new(Mutex::new(State::new(seed, profile))), ledger: StoreMetrics::default() }
     }
 
     /// Creates a client. [`Faults::partitioned_clients`] refers to it by `name`.
@@ -156,6 +149,12 @@ impl SimulatedBucket {
         self.lock().objects.values_mut().for_each(|object| object.modified_ms -= by_ms);
     }
 
+    /// Removes all objects that were last written at least `age` ago, as a lifecycle rule does.
+    pub fn expire(&self, age: Duration) {
+        let cutoff_ms = clock_ms() - i64::try_from(age.as_millis()).expect("the duration fits in i64 milliseconds");
+        self.lock().objects.retain(|_, object| object.modified_ms > cutoff_ms);
+    }
+
     /// Removes an object without simulating a request.
     pub fn remove(&self, key: &ObjectKey) {
         self.lock().objects.remove(key);
@@ -184,29 +183,30 @@ impl SimulatedStore {
         Self { metrics: other.metrics.clone(), ..self }
     }
 
-    /// Simulates one attempt. `apply` executes the request atomically and produces its result.
+    /// Simulates one attempt that transfers `bytes`. `apply` executes the request atomically and produces its result.
     async fn attempt<T>(
         self,
         verb: Verb,
+        bytes: u64,
         apply: impl FnOnce(&mut State) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let (latency, attempt_timeout) = {
+        let latency = {
             let mut state = self.bucket.lock();
             let connecting = state.begin(&self.name, verb, now());
-            (connecting + state.draw_latency(verb), state.latency.attempt_timeout)
+            connecting + state.draw_latency(verb, bytes)
         };
         let mut open = AttemptGuard { store: &self, verb, class: StatusClass::NoResponse };
         sleep(latency / 2).await;
-        let response = self.bucket.lock().execute(&self.name, verb, apply);
+        let response = self.bucket.lock().execute(&self.name, verb, now(), apply);
         let Some(response) = response else {
-            sleep(attempt_timeout).await;
-            return Err(StoreError::timeout(attempt_timeout));
+            sleep(ATTEMPT_TIMEOUT).await;
+            return Err(StoreError::timeout(ATTEMPT_TIMEOUT));
         };
         let class = StatusClass::of_outcome(&response.result);
         self.bucket.ledger.record_attempt(verb, class);
         if response.response_lost {
-            sleep(attempt_timeout).await;
-            return Err(StoreError::timeout(attempt_timeout));
+            sleep(ATTEMPT_TIMEOUT).await;
+            return Err(StoreError::timeout(ATTEMPT_TIMEOUT));
         }
         sleep(latency - latency / 2).await;
         open.class = class;
@@ -237,7 +237,7 @@ impl ObjectStore for SimulatedStore {
             store.metrics.record_sent(length);
             let modified_ms = clock_ms();
             let apply = move |state: &mut State| state.put(put, modified_ms).inspect(|()| ledger.record_sent(length));
-            store.attempt(Verb::Put, apply).await
+            store.attempt(Verb::Put, length, apply).await
         })
     }
 
@@ -249,11 +249,12 @@ impl ObjectStore for SimulatedStore {
         let store = self.clone();
         let key = key.clone();
         Box::pin(async move {
+            let requested = range.end - range.start;
             let received = store.metrics.clone();
             let ledger = store.bucket.ledger.clone();
             let apply =
                 move |state: &mut State| state.get(&key, range).inspect(|bytes| ledger.record_received(length(bytes)));
-            let bytes = store.attempt(Verb::Get, apply).await?;
+            let bytes = store.attempt(Verb::Get, requested, apply).await?;
             received.record_received(length(&bytes));
             Ok(bytes)
         })
@@ -261,7 +262,7 @@ impl ObjectStore for SimulatedStore {
 
     fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
         assert!(keys.len() <= DELETE_KEYS_MAX, "one delete request has at most {DELETE_KEYS_MAX} keys");
-        Box::pin(self.clone().attempt(Verb::Delete, move |state| {
+        Box::pin(self.clone().attempt(Verb::Delete, 0, move |state| {
             for key in &keys {
                 state.objects.remove(key);
             }
@@ -272,7 +273,11 @@ impl ObjectStore for SimulatedStore {
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
         let prefix = prefix.to_owned();
         let after = after.cloned();
-        Box::pin(self.clone().attempt(Verb::List, move |state| Ok(state.list(&prefix, after.as_ref()))))
+        Box::pin(self.clone().attempt(Verb::List, 0, move |state| Ok(state.list(&prefix, after.as_ref()))))
+    }
+
+    fn settings(&self) -> StoreFuture<BucketSettings> {
+        Box::pin(ready(Ok(self.bucket.lock().faults.settings)))
     }
 
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use sakia_io::{OneshotSender, oneshot};
+use sakia_remote::bucket_settings::BucketSettings;
 use sakia_remote::cost::{Purpose, StoreMetrics};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{CONCURRENT_FILE_CALLS_MAX, DELETE_KEYS_MAX, STORE_IN_FLIGHT_MAX, STORE_QUEUE_MAX};
@@ -41,6 +42,10 @@ pub(super) trait Client: Send + 'static {
         prefix: String,
         after: Option<ObjectKey>,
     ) -> impl Future<Output = Result<Listing, StoreError>> + Send;
+
+    fn settings(&self) -> impl Future<Output = Result<BucketSettings, StoreError>> + Send {
+        ready(Ok(BucketSettings::default()))
+    }
 }
 
 /// An [`ObjectStore`] backed by store threads. Clones share the threads, which exit when the last clone is dropped.
@@ -150,6 +155,10 @@ impl ObjectStore for ThreadedStore {
         self.submit(|sender| Request::List(prefix.to_owned(), after.cloned(), sender))
     }
 
+    fn settings(&self) -> StoreFuture<BucketSettings> {
+        self.submit(Request::Settings)
+    }
+
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
         Rc::new(Self::with_purpose(self, purpose))
     }
@@ -167,6 +176,7 @@ enum Request {
     Get(ObjectKey, Range<u64>, ResultSender<Bytes>),
     Delete(Vec<ObjectKey>, ResultSender<()>),
     List(String, Option<ObjectKey>, ResultSender<Listing>),
+    Settings(ResultSender<BucketSettings>),
 }
 
 /// Serves requests until all senders are dropped and all dequeued requests have completed.
@@ -195,6 +205,7 @@ async fn execute<C: Client>(client: C, request: Request, pending: PendingGuard) 
             let page = Box::pin(client.list(prefix, after.clone())).await;
             complete(sender, page.and_then(|page| retain_keys_after(page, after.as_ref())), pending);
         }
+        Request::Settings(sender) => complete(sender, Box::pin(client.settings()).await, pending),
     }
 }
 

@@ -71,7 +71,9 @@ impl std::fmt::Display for ConflictingObject {
 pub enum ResendReason {
     /// The previous attempt is slow.
     Hedged,
-    /// The previous attempt failed.
+    /// The store told the previous attempt to slow down.
+    Throttled,
+    /// The previous attempt failed for another reason.
     Retried,
 }
 
@@ -111,7 +113,8 @@ pub async fn put_with_retry(
             Err(error) => match retries.decide(&error, now().as_duration(), random_u64()) {
                 RetryAction::RetryAfter(wait) => {
                     sleep(wait).await;
-                    on_resend(ResendReason::Retried);
+                    let is_throttled = matches!(error, StoreError::Transient { .. });
+                    on_resend(if is_throttled { ResendReason::Throttled } else { ResendReason::Retried });
                 }
                 RetryAction::Abort => {
                     return Err(PutError::RetriesExhausted { attempts: retries.failed(), last: error });

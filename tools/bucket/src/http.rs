@@ -5,8 +5,7 @@
 //!
 //! Every S3 request that gets a response is counted exactly once, before the response is sent.
 
-use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -17,6 +16,8 @@ use hyper::{Method, Request, Response, StatusCode};
 use s3s::Body;
 use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
+use sakia_remote::cost::Verb as StoreVerb;
+use sakia_remote::profile::{RequestGate, RoutineError, StoreProfile};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -39,8 +40,9 @@ pub(crate) struct RequestHandler {
     unauthenticated_s3: S3Service,
     ledger: Ledger,
     fault: FaultSwitch,
-    put_latency: Duration,
-    get_latency: Duration,
+    pub(crate) profile: StoreProfile,
+    gate: Mutex<RequestGate>,
+    started: Instant,
 }
 
 impl RequestHandler {
@@ -56,16 +58,17 @@ impl RequestHandler {
             unauthenticated_s3: S3ServiceBuilder::new(operations).build(),
             ledger: Ledger::default(),
             fault: FaultSwitch::default(),
-            put_latency: config.put_latency,
-            get_latency: config.get_latency,
+            profile: config.profile,
+            gate: Mutex::new(RequestGate::new(&config.profile)),
+            started: Instant::now(),
         }
     }
 
-    pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
         if request.uri().path().starts_with("/_") {
-            return Ok(self.control(request).await);
+            return self.control(request).await;
         }
-        Ok(self.operation(request).await)
+        self.operation(request).await
     }
 
     async fn operation(&self, request: Request<Incoming>) -> Response<Body> {
@@ -73,15 +76,20 @@ impl RequestHandler {
         let verb = Verb::of(request.method(), request.uri());
         let sent = object_length(request.headers());
         self.fault.wait_while(Fault::Hang).await;
-        let mut response = if self.fault.current() == Fault::Error503 {
-            error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", "Please reduce your request rate.")
-        } else {
-            self.execute(request).await
+        let store_verb = match verb {
+            Verb::Put => StoreVerb::Put,
+            Verb::Delete => StoreVerb::Delete,
+            _ => StoreVerb::Get,
+        };
+        let mut response = match self.admit(store_verb) {
+            Ok(()) => self.execute(request).await,
+            Err(error) => reject(request, error).await,
         };
         if verb == Verb::Get && response.status().is_success() {
             response = self.maybe_corrupt_body(response).await;
         }
-        let latency = if verb == Verb::Put { self.put_latency } else { self.get_latency };
+        let received = if verb == Verb::Get { length(response.headers(), CONTENT_LENGTH.as_str()) } else { 0 };
+        let latency = self.profile.draw_latency(store_verb, sent + received, || fastrand::u64(..));
         sleep_until(arrived + latency).await;
         if verb == Verb::Put {
             self.fault.wait_while(Fault::LosePutReply).await;
@@ -90,11 +98,18 @@ impl RequestHandler {
         if response.status().is_success() {
             match verb {
                 Verb::Put => self.ledger.bytes_in(sent),
-                Verb::Get => self.ledger.bytes_out(length(response.headers(), CONTENT_LENGTH.as_str())),
+                Verb::Get => self.ledger.bytes_out(received),
                 _ => {}
             }
         }
         response
+    }
+
+    fn admit(&self, verb: StoreVerb) -> Result<(), RoutineError> {
+        if self.fault.current() == Fault::Error503 {
+            return Err(RoutineError::SlowDown);
+        }
+        self.gate.lock().expect("lock is not poisoned").admit(verb, self.started.elapsed(), || fastrand::u64(..))
     }
 
     async fn execute(&self, request: Request<Incoming>) -> Response<Body> {
@@ -170,6 +185,18 @@ impl RequestHandler {
         self.fault.set(mode);
         tracing::info!(mode = mode.name(), "changed the injected bucket fault");
         json_response(&json!({ "mode": mode.name() }))
+    }
+}
+
+/// Reads the body of a request that is not executed. Otherwise its client could see a reset instead of the response.
+async fn reject(request: Request<Incoming>, error: RoutineError) -> Response<Body> {
+    let mut body = request.into_body();
+    while let Some(Ok(_)) = body.frame().await {}
+    match error {
+        RoutineError::SlowDown => {
+            error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", "Please reduce your request rate.")
+        }
+        RoutineError::Internal => error_response(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", "Try again."),
     }
 }
 

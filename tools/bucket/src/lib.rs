@@ -1,7 +1,7 @@
 //! An S3-compatible server for development and tests, embedded in `sakia dev`.
 //!
 //! Objects are stored as files and survive a restart. Readers never see a partial object, and exactly one of several
-//! concurrent PUTs with `If-None-Match: *` succeeds. PUTs and GETs have the latency of a fast cloud object store.
+//! concurrent PUTs with `If-None-Match: *` succeeds. Latency, limits and routine faults follow a [`StoreProfile`].
 //!
 //! - `http` handles each request and injects the faults from `fault`.
 //! - `ledger` counts requests, so that tests can check a broker's own metrics against it.
@@ -15,15 +15,19 @@ mod http;
 mod ledger;
 mod s3;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
+use hyper::header::{CONNECTION, HeaderValue};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use sakia_remote::profile::StoreProfile;
 use tokio::sync::oneshot;
 
 use crate::disk::Disk;
@@ -43,18 +47,16 @@ pub struct BucketConfig {
     /// The access key that requests must be signed with.
     pub access_key: String,
     pub secret_key: String,
-    /// The minimum latency of a PUT.
-    pub put_latency: Duration,
-    /// The minimum latency of all other requests.
-    pub get_latency: Duration,
+    /// The store to imitate. A request takes at least the latency that is drawn from it.
+    pub profile: StoreProfile,
     /// The lifetime of an S3 Express session. Buckets whose names end in `--x-s3` behave as S3 Express directory
     /// buckets.
     pub session_duration: Duration,
 }
 
 impl BucketConfig {
-    /// Returns the defaults of `sakia dev`: `127.0.0.1:9000`, bucket `sakia-wal`, credentials `sakia` / `sakia-secret`,
-    /// and latencies of 5 ms per PUT and 4 ms per GET.
+    /// Returns the defaults of `sakia bucket`: `127.0.0.1:9000`, bucket `sakia-wal`, credentials `sakia` /
+    /// `sakia-secret`, and an ideal store with latencies of 5 ms per PUT and 4 ms per GET.
     pub fn new(data: PathBuf) -> Self {
         Self {
             data,
@@ -62,8 +64,7 @@ impl BucketConfig {
             buckets: vec!["sakia-wal".to_owned()],
             access_key: "sakia".to_owned(),
             secret_key: "sakia-secret".to_owned(),
-            put_latency: Duration::from_millis(5),
-            get_latency: Duration::from_millis(4),
+            profile: StoreProfile::ideal(Duration::from_millis(5), Duration::from_millis(4)),
             session_duration: Duration::from_mins(5),
         }
     }
@@ -180,18 +181,32 @@ async fn accept(listener: tokio::net::TcpListener, workers: Vec<tokio::runtime::
         };
         // Disable Nagle's algorithm, so that small responses are not delayed.
         let _ = stream.set_nodelay(true);
-        let handler = Arc::clone(&handler);
-        worker.spawn(async move {
-            let stream = match tokio::net::TcpStream::from_std(stream) {
-                Ok(stream) => stream,
-                Err(error) => return tracing::warn!(%error, "bucket server failed to register a connection"),
-            };
-            let service =
-                hyper::service::service_fn(move |request| RequestHandler::handle(Arc::clone(&handler), request));
-            let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "bucket connection ended");
+        worker.spawn(serve_connection(stream, Arc::clone(&handler)));
+    }
+}
+
+/// Serves one connection until the client or the store's profile closes it.
+async fn serve_connection(stream: std::net::TcpStream, handler: Arc<RequestHandler>) {
+    let stream = match tokio::net::TcpStream::from_std(stream) {
+        Ok(stream) => stream,
+        Err(error) => return tracing::warn!(%error, "bucket server failed to register a connection"),
+    };
+    let faults = handler.profile.faults;
+    let requests = AtomicU64::new(0);
+    let service = hyper::service::service_fn(|request| {
+        let number = 1 + requests.fetch_add(1, Ordering::Relaxed);
+        let response = RequestHandler::handle(Arc::clone(&handler), request);
+        async move {
+            let mut response = response.await;
+            if faults.is_some_and(|faults| number >= faults.requests_per_connection) {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-        });
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let mut server = hyper::server::conn::http1::Builder::new();
+    server.timer(TokioTimer::new()).header_read_timeout(faults.map(|faults| faults.idle_timeout));
+    if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
+        tracing::debug!(%error, "bucket connection ended");
     }
 }

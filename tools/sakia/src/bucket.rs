@@ -7,19 +7,57 @@ use std::time::Duration;
 
 use clap::Args;
 use sakia_bucket::BucketConfig;
+use sakia_remote::profile::StoreProfile;
 
 use crate::error::CliError;
 use crate::stop::{self, Input};
 use crate::{OutputArgs, logging};
 
 const EXAMPLES: &str = "\
+Without --profile, the bucket is an ideal store: its latency is constant, and it has no limits and no faults.
 With --json, the log goes to standard output as one JSON object per line.
 
 Examples:
   # Serve the objects in a directory.
   sakia bucket --data ./bucket
-  # Respond as slowly as a general-purpose bucket.
-  sakia bucket --data ./bucket --put-latency 60 --get-latency 25";
+  # Behave like a general-purpose S3 bucket.
+  sakia bucket --data ./bucket --profile s3";
+
+/// The options that select how the bucket behaves.
+#[derive(Args)]
+pub(crate) struct ProfileArgs {
+    /// Store whose latency, limits and routine faults the bucket imitates
+    #[arg(long, value_name = "STORE", value_parser = StoreProfile::NAMED.map(|(name, _)| name))]
+    #[arg(conflicts_with_all = ["put_latency", "get_latency"])]
+    profile: Option<String>,
+    /// Constant latency of a PUT request to an ideal store, in milliseconds [default: 5]
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=60_000))]
+    put_latency: Option<u64>,
+    /// Constant latency of all other requests to an ideal store, in milliseconds [default: 4]
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=60_000))]
+    get_latency: Option<u64>,
+}
+
+impl ProfileArgs {
+    /// Returns the name of the selected profile, which is also that of its price list. The default is S3 Express.
+    pub(crate) fn store_name(&self) -> &str {
+        self.profile.as_deref().unwrap_or("s3-express")
+    }
+
+    /// Returns the options of `sakia bucket` for these latencies, or for [`Self::store_name`] if there are none.
+    pub(crate) fn bucket_options(&self) -> Vec<String> {
+        let latencies = [("put", self.put_latency), ("get", self.get_latency)];
+        let options: Vec<_> =
+            latencies.into_iter().filter_map(|(verb, ms)| Some(format!("--{verb}-latency={}", ms?))).collect();
+        if options.is_empty() { vec![format!("--profile={}", self.store_name())] } else { options }
+    }
+
+    fn profile(&self) -> StoreProfile {
+        let put = Duration::from_millis(self.put_latency.unwrap_or(5));
+        let get = Duration::from_millis(self.get_latency.unwrap_or(4));
+        self.profile.as_deref().and_then(StoreProfile::named).unwrap_or(StoreProfile::ideal(put, get))
+    }
+}
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -33,12 +71,8 @@ pub(crate) struct BucketArgs {
     /// Port to listen on
     #[arg(long, default_value_t = 9000)]
     port: u16,
-    /// Minimum latency of a PUT request, in milliseconds
-    #[arg(long, default_value_t = 5, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=60_000))]
-    put_latency: u64,
-    /// Minimum latency of all other requests, in milliseconds
-    #[arg(long, default_value_t = 4, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=60_000))]
-    get_latency: u64,
+    #[command(flatten)]
+    store: ProfileArgs,
     /// Whether to stop when standard input is closed
     #[arg(long, hide = true, value_enum, default_value_t = Input::Ignored)]
     input: Input,
@@ -52,8 +86,7 @@ pub(crate) fn run(args: &BucketArgs) -> Result<(), CliError> {
     logging::init(args.output.format());
     let config = BucketConfig {
         listen: SocketAddr::new(args.host, args.port),
-        put_latency: Duration::from_millis(args.put_latency),
-        get_latency: Duration::from_millis(args.get_latency),
+        profile: args.store.profile(),
         ..BucketConfig::new(args.data.clone())
     };
     let (stop_sender, stop) = mpsc::channel();

@@ -37,7 +37,7 @@ fn open_error(origin: &'static str) -> impl Fn(OpenError) -> CliError {
     move |error| match error {
         OpenError::Url(error) => CliError::invalid(format!("{origin}: {}", error.reason())),
         OpenError::Store(error) => CliError::invalid(format!("{origin}: {error}")),
-        OpenError::PrefixMismatch => CliError::invalid(error),
+        OpenError::PrefixMismatch | OpenError::EncryptionVariable(_) => CliError::invalid(error),
     }
 }
 

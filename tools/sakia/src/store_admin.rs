@@ -150,7 +150,7 @@ fn delete(args: &DeleteArgs) -> Result<(), CliError> {
     if *dry_run {
         return print(output.format(), &value, || format!("would delete {summary}\n"));
     }
-    // A marker is written only once, so its age does not show whether its cluster is running.
+    // A cluster that is only stopped needs its markers too, however old they are.
     if dir.split('/').next() == Some(OWNERS_DIR) && !force {
         return Err(CliError::failed(format!(
             "a cluster cannot use the store without its markers in {dir}; --force deletes them anyway"

@@ -22,7 +22,7 @@ const SEEDS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Part {
-    /// Clippy, the licenses and sources of the dependencies, and the GitHub workflows.
+    /// Clippy, the licenses and sources of the dependencies, the GitHub workflows and the CloudFormation template.
     Lint,
     /// The Rust tests outside the simulator, with all their seeds and cases.
     Rust,
@@ -80,6 +80,7 @@ impl Part {
                 clippy(steps);
                 run_linter(steps, "cargo-deny", &["--workspace", "check", "licenses", "sources"]);
                 run_linter(steps, "actionlint", &[]);
+                run_linter(steps, "cfn-lint", &["tools/packages/aws/buckets.yaml"]);
             }
             Self::Rust => rust_tests::full_length(steps),
             Self::Simulator => rust_tests::directed_scenarios(steps),

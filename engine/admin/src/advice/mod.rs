@@ -13,7 +13,7 @@ use std::time::Duration;
 use sakia_metadata::Image;
 use serde::Serialize;
 
-use crate::bill::Bill;
+use crate::bill::{Bill, NEGLIGIBLE_DOLLARS};
 use crate::metrics::ClusterMetrics;
 
 /// The period over which the load of a shard is judged, and therefore the history that the advice needs.
@@ -70,6 +70,9 @@ pub fn find(
         advice.extend(cost::advice(metrics, bill));
         advice.extend(brokers::advice(metrics, now_ms));
         advice.extend(topology::cluster_advice(image));
+        if bill.wal.per_month >= NEGLIGIBLE_DOLLARS {
+            advice.extend(topology::high_fan_out(image));
+        }
     }
     advice.extend(topology::topic_advice(image, is_visible));
     advice.sort_by_key(|advice| advice.level == Level::Info);

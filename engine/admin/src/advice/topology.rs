@@ -6,6 +6,7 @@ use sakia_config::ZoneRanges;
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
+use sakia_metadata::replica_sets::FanOut;
 use sakia_protocol::ids::BrokerId;
 
 use super::{Advice, Level};
@@ -15,6 +16,9 @@ use crate::topology::{LeaderZones, zones_without_broker};
 
 /// An imbalance of fewer partitions than this is not worth a change.
 const IMBALANCE_MIN: usize = 10;
+
+/// A fan-out gets advice above this multiple of the lowest one. The planner always removes such an excess if it can.
+const FAN_OUT_RATIO_MAX: f64 = 1.5;
 
 /// Why a topic can lose records that were acknowledged with `acks=all`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -135,6 +139,28 @@ pub(super) fn cluster_advice(image: &Image) -> Vec<Advice> {
         .collect()
 }
 
+/// Reports that many more brokers download each leader's WAL objects than the replication factor requires.
+pub(super) fn high_fan_out(image: &Image) -> Option<Advice> {
+    let is_disabled = |topic: &TopicImage| {
+        topic.configs.get("remote.wal.storage.enable").is_some_and(|value| value.trim().eq_ignore_ascii_case("false"))
+    };
+    let topics = image.topics().filter(|topic| !is_internal(&topic.name) && !is_disabled(topic));
+    fan_out_advice(FanOut::of(topics.flat_map(|topic| &topic.partitions).map(PartitionImage::target_replicas))?)
+}
+
+fn fan_out_advice(FanOut { mean, lowest }: FanOut) -> Option<Advice> {
+    (mean > lowest * FAN_OUT_RATIO_MAX).then(|| {
+        let evidence = format!(
+            "On average, {mean:.1} brokers follow each leader and download its WAL objects. The replication factor \
+             requires {lowest:.1}."
+        );
+        let fix = "Rebalance the cluster, which gives the partitions of a leader the same followers. The command shows \
+                   its plan first. The lowest fan-out also needs the same number of brokers in each zone.";
+        Advice::new(Level::Info, "Leaders have more follower brokers than they need", evidence, fix)
+            .with_snippet("sakia cluster rebalance")
+    })
+}
+
 /// Reports the zones to which clients are mapped, but in which no broker runs.
 ///
 /// The image has only the ranges that were set at run time, and not those in the brokers' files.
@@ -223,6 +249,16 @@ mod tests {
         assert!(missing_racks(&racks_of(&[None])).is_none());
         assert!(missing_racks(&racks_of(&[Some("a"), Some("b")])).is_none());
         assert!(missing_racks(&racks_of(&[Some("a"), None])).unwrap().evidence.contains("missing on broker 2."));
+    }
+
+    #[test]
+    fn fan_out_gets_advice_only_well_above_what_the_replication_factor_requires() {
+        let advice = |partitions: &[&[i32]]| FanOut::of(partitions.iter().copied()).and_then(fan_out_advice);
+        assert!(advice(&[&[1], &[2]]).is_none());
+        assert!(advice(&[&[1, 2, 3], &[1, 3, 2], &[1, 4], &[2]]).is_none());
+        let scattered = advice(&[&[1, 2, 3], &[1, 5, 6], &[4, 2, 3], &[4, 5, 6], &[2]]).unwrap();
+        assert!(scattered.evidence.contains("4.0 brokers") && scattered.evidence.ends_with("requires 2.0."));
+        assert_eq!(scattered.snippet.unwrap(), "sakia cluster rebalance");
     }
 
     #[test]

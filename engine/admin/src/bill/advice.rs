@@ -1,10 +1,12 @@
 //! Explains a bill in words: its verdict, what it leaves out, and what to change if the remote WAL loses money.
 
+use sakia_remote::bucket_settings::KeepsDeleted;
 use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation};
 use sakia_remote::limits::OBJECT_BYTES_MAX;
 
 use super::{Amount, Bill, NEGLIGIBLE_DOLLARS, Quantity, VERDICT_BYTES_MIN, Verdict};
 use crate::format;
+use crate::health::checks;
 
 /// The longest upload interval that the default of `remote.wal.fallback.after.ms` allows, in seconds.
 pub(super) const INTERVAL_MAX: f64 = 0.25;
@@ -87,9 +89,54 @@ impl Bill {
         }
     }
 
-    /// Returns a sentence for each cost that the bill does not include or that may mislead.
+    /// Returns [`Self::added_latency`] as a sentence.
+    pub fn latency_summary(&self) -> Option<String> {
+        let latency = self.added_latency()?;
+        let total = format::duration_seconds(latency.seconds);
+        let parts = if latency.download_seconds > 0.0 {
+            let upload = format::duration_seconds(latency.upload_seconds);
+            let download = format::duration_seconds(latency.download_seconds);
+            format!(": {upload} to batch and upload, and {download} to download")
+        } else {
+            ", to batch and upload".to_owned()
+        };
+        Some(format!("The bucket adds about {total} to the acks=all writes that use it{parts}."))
+    }
+
+    /// Says what a store bills for deleted objects, and how to end that.
+    fn deleted_objects_note(&self, store: PricedStore, cause: CostCategory) -> Option<String> {
+        let dollars = self.dollars(cause).per_month;
+        if dollars < NEGLIGIBLE_DOLLARS {
+            return None;
+        }
+        let dollars = format::dollars(dollars);
+        let has = |reason: &str| self.keeps_deleted.contains(&(store.name(), reason.to_owned()));
+        let text = if has(KeepsDeleted::VERSIONING) {
+            format!(
+                "Versioning keeps deleted objects. The bill includes {dollars} for one month of them, and the invoice \
+                 grows by that much every month, unless a rule removes them. {}",
+                checks::VERSIONED_BUCKETS.fix
+            )
+        } else if has(KeepsDeleted::SOFT_DELETE) {
+            format!("Soft delete keeps deleted objects, for {dollars} per month. {}", checks::SOFT_DELETE.fix)
+        } else if has(KeepsDeleted::ASSUMED_SOFT_DELETE) {
+            format!(
+                "Brokers may not read the bucket's settings, so the bill assumes the default soft delete of 7 days, \
+                 for {dollars} per month. {}",
+                checks::UNKNOWN_BUCKET_SETTINGS.fix
+            )
+        } else {
+            format!("The bucket no longer keeps deleted objects, so their average of {dollars} per month is falling.")
+        };
+        Some(format!("{}: {text}", store.title()))
+    }
+
+    /// Returns a sentence for each cost that the bill does not include, that may mislead, or that a bucket's settings
+    /// cause.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
+        notes.extend(self.deleted_objects_note(PricedStore::Wal, CostCategory::WalDeleted));
+        notes.extend(self.deleted_objects_note(PricedStore::Tiered, CostCategory::TieredDeleted));
         if self.brokers_without_rack > 0 {
             notes.push(format!(
                 "broker.rack is not set on {} of the brokers, so cross-zone traffic to and from them is not counted.",
@@ -108,7 +155,14 @@ impl Bill {
 
     /// Returns why the remote WAL does not save money and what to change, or nothing if there is no such problem.
     pub fn advice(&self) -> Vec<String> {
+        let without_deleted = self.avoided - self.wal + self.dollars(CostCategory::WalDeleted);
         let mut advice = match self.verdict {
+            Verdict::Loses if without_deleted.per_month > 0.0 => {
+                return vec![format!(
+                    "Without versioning or soft delete on its bucket, the remote WAL would save {} per month.",
+                    format::dollars(without_deleted.per_month)
+                )];
+            }
             Verdict::Loses => self.explain_loss(),
             Verdict::NoCrossZoneReplicas => vec![
                 "The topics have one replica, their followers are down, or all replicas have the same broker.rack. \
@@ -147,7 +201,7 @@ impl Bill {
         // Requests are paid per object, and transfer and storage per byte. The rest does not depend on the load.
         let requests = self.object_requests().per_month;
         let of_objects = [Purpose::Wal, Purpose::Follower, Purpose::Relay].map(CostCategory::Requests);
-        let of_objects = of_objects.into_iter().chain([CostCategory::WalStorage]);
+        let of_objects = of_objects.into_iter().chain([CostCategory::WalStorage, CostCategory::WalDeleted]);
         let of_objects: f64 = of_objects.map(|cause| self.dollars(cause).per_month).sum();
         if self.avoided.per_month > of_objects {
             return vec![format!(

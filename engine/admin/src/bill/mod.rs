@@ -31,6 +31,7 @@ pub use self::lines::{BillLine, Item};
 use self::readers::Reader;
 use self::usage::Quantity;
 pub use self::usage::{BrokerUsage, CLIENT_METRIC_PREFIXES, METRIC_PREFIXES, TOPIC_METRIC_PREFIXES};
+use crate::metrics::ratio;
 
 /// There is a verdict once the brokers have handled this many bytes or uploaded this many objects.
 const VERDICT_BYTES_MIN: f64 = 10.0 * 1024.0 * 1024.0;
@@ -145,6 +146,19 @@ pub struct TopicCost {
     pub saving: Option<Amount>,
 }
 
+/// The time that the remote WAL adds to an `acks=all` write that goes through the bucket, in seconds.
+///
+/// The values are means over WAL objects. They apply to the oldest record of an object, which has waited longest.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub struct AddedLatency {
+    /// The sum of the other two.
+    pub seconds: f64,
+    /// The wait for the next object, and its PUT.
+    pub upload_seconds: f64,
+    /// A follower's GET, or 0 if nothing was downloaded.
+    pub download_seconds: f64,
+}
+
 /// A price list that at least one broker uses.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PricesInUse {
@@ -170,6 +184,8 @@ pub struct Bill {
     /// The largest `batch.size` that a broker recommends to each client.
     batch_sizes: BTreeMap<Reader, f64>,
     active_clients: BTreeSet<(ClientCause, Reader)>,
+    /// The name of each [`PricedStore`] that bills for deleted objects, with the reason.
+    keeps_deleted: BTreeSet<(&'static str, String)>,
     brokers_without_rack: usize,
     lacks_rack_aware_selector: bool,
     has_zone_map: bool,
@@ -191,6 +207,8 @@ pub struct BillReport {
     notes: Vec<String>,
     saving: Option<Amount>,
     saving_percent: Option<f64>,
+    added_latency: Option<AddedLatency>,
+    latency_summary: Option<String>,
     total: Amount,
     wal: Amount,
     /// These three are `None` if the zones are unknown.
@@ -240,6 +258,7 @@ impl Bill {
                 longest: seconds().fold(0.0, f64::max),
             },
             active_clients: brokers.iter().flat_map(|broker| &broker.active_clients).cloned().collect(),
+            keeps_deleted: brokers.iter().flat_map(|broker| &broker.keeps_deleted).cloned().collect(),
             brokers_without_rack: brokers.iter().filter(|broker| !broker.has_rack).count(),
             lacks_rack_aware_selector: brokers.iter().any(|broker| !broker.has_rack_aware_selector),
             has_zone_map: brokers.iter().any(|broker| broker.has_zone_map),
@@ -266,6 +285,8 @@ impl Bill {
             notes: self.notes(),
             saving: self.saving(),
             saving_percent: self.saving_percent(),
+            added_latency: self.added_latency(),
+            latency_summary: self.latency_summary(),
             total: self.total,
             wal: self.wal,
             kafka_total,
@@ -340,6 +361,14 @@ impl Bill {
     pub fn saving_percent(&self) -> Option<f64> {
         let kafka = self.kafka_total().filter(|kafka| kafka.per_month > 0.0)?;
         Some(self.saving()?.per_month / kafka.per_month * 100.0)
+    }
+
+    /// Returns the latency that was traded for the saving, or `None` if no WAL object was uploaded.
+    pub fn added_latency(&self) -> Option<AddedLatency> {
+        let mean = |seconds, count| ratio(Some(self.get(&seconds).so_far), Some(self.get(&count).so_far));
+        let upload_seconds = mean(Quantity::UploadSeconds, Quantity::TimedUploads)?;
+        let download_seconds = mean(Quantity::DownloadSeconds, Quantity::TimedDownloads).unwrap_or(0.0);
+        Some(AddedLatency { seconds: upload_seconds + download_seconds, upload_seconds, download_seconds })
     }
 
     /// Returns what the same traffic would have cost with Apache Kafka, or `None` if that is unknown.

@@ -78,7 +78,9 @@ fn saving_compares_only_what_the_wal_changes() {
     assert_close(bill.total.per_month - bill.wal.per_month, 2.592);
     assert_close(bill.kafka_total().unwrap().per_month, bill.avoided.per_month + 2.592);
     assert_eq!(bill.causes().iter().map(|cause| cause.name.as_str()).collect::<Vec<_>>(), ["wal", "tier"]);
-    assert_eq!(bill.prices, [PricesInUse { store: PricedStore::Wal, prices: S3_EXPRESS_ONE_ZONE, brokers: 1 }]);
+    // Brokers export their prices, but not the name of the list.
+    let prices = Prices { list: "", ..S3_EXPRESS_ONE_ZONE };
+    assert_eq!(bill.prices, [PricesInUse { store: PricedStore::Wal, prices, brokers: 1 }]);
 }
 
 #[test]
@@ -323,4 +325,52 @@ fn topic_is_not_charged_for_the_bytes_of_deleted_topics() {
     let [orders] = &bill.topics()[..] else { panic!("idle topics have no row") };
     assert_close(orders.wal.per_month, bill.wal.per_month / 4.0);
     assert_eq!(orders.avoided, bill.avoided);
+}
+
+#[test]
+fn deleted_objects_lower_the_saving_and_the_note_names_the_setting() {
+    let plain = page(&S3_EXPRESS_ONE_ZONE, 60.0, 300_000.0, "other");
+    let bill = |store: &str, reason: &str, per_month: f64| {
+        let dollars = per_month / 43_200.0;
+        let (cause, wal) = if store == "tiered" { ("tiered_deleted", 0.0) } else { ("wal_deleted", dollars) };
+        Bill::new(&[BrokerUsage::parse(&format!(
+            r#"{plain}sakia_cost_dollars_total{{cause="{cause}"}} {dollars}
+sakia_cost_wal_dollars_total {wal}
+sakia_store_keeps_deleted{{store="{store}",reason="{reason}"}} 1"#
+        ))])
+    };
+    let versioned = bill("wal0", "versioning", 1747.0);
+    assert_eq!((versioned.verdict, versioned.causes()[0].name.as_str()), (Verdict::Loses, "wal_deleted"));
+    assert!(versioned.advice().concat().ends_with("would save $872.53 per month."), "{:?}", versioned.advice());
+    for (bill, parts) in [
+        (versioned, ["Remote WAL: Versioning", "$1,747.00", "Status=Suspended"]),
+        (bill("wal1", "soft_delete", 354.0), ["Remote WAL: Soft delete", "$354.00", "--clear-soft-delete"]),
+        (bill("tiered", "assumed_soft_delete", 354.0), ["Tiered storage: ", "$354.00", "storage.buckets.get"]),
+        (bill("wal0", "", 354.0), ["Remote WAL: ", "$354.00", "no longer"]),
+    ] {
+        let [note] = &bill.notes()[..] else { panic!("{:?}", bill.notes()) };
+        assert!(parts.iter().all(|part| note.contains(part)), "{note}");
+    }
+    assert_eq!(bill("tiered", "versioning", 1747.0).headline(), "$872.53 saved per month", "Kafka would pay it too");
+}
+
+#[test]
+fn added_latency_is_the_mean_upload_and_download_of_the_period() {
+    let broker = |seconds: u32, family: &str, sum: f64, count: u32| {
+        let page = format!("sakia_cost_measured_seconds_total {seconds}\n{family}_sum {sum}\n{family}_count {count}");
+        BrokerUsage::parse(&page)
+    };
+    let leader = |seconds, sum, count| broker(seconds, "sakia_wal_publish_age_seconds", sum, count);
+    let follower = broker(10, "kafka_server_remote_wal_get_seconds", 3.0, 500);
+    let bill = Bill::new(&[leader(10, 3.0, 300), leader(99, 5.0, 100), follower]);
+    assert_close(bill.added_latency().unwrap().seconds, 0.026);
+    assert_eq!(
+        bill.latency_summary().unwrap(),
+        "The bucket adds about 26 ms to the acks=all writes that use it: 20 ms to batch and upload, and 6 ms to \
+         download."
+    );
+    let period = Bill::new(&[leader(20, 10.0, 400).since(&leader(10, 3.0, 300)).unwrap()]);
+    let summary = period.latency_summary().unwrap();
+    assert!(summary.contains("about 70 ms") && !summary.contains("download"), "{summary}");
+    assert_eq!(Bill::new(&[leader(10, 0.0, 0)]).added_latency(), None);
 }

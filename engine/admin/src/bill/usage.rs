@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::{OTHER, Sample, samples};
-use sakia_remote::cost::{MONTH_SECONDS, PriceItem, Prices, Purpose, ZoneRelation};
+use sakia_remote::cost::{MONTH_SECONDS, PriceItem, PricedStore, Prices, Purpose, ZoneRelation};
 
 use super::readers::{Reader, reader_of};
 use super::{Amount, ClientCause};
+use crate::health::STORE_KEEPS_DELETED;
 
 /// The prefixes of the metric families that a [`super::Bill`] needs. None of them has a series per topic or client.
 pub const METRIC_PREFIXES: &[&str] = &[
@@ -25,8 +27,11 @@ pub const METRIC_PREFIXES: &[&str] = &[
     "sakia_wal_head_requests_total",
     "sakia_wal_delete_requests_total",
     "sakia_wal_list_requests_total",
+    "sakia_wal_publish_age_seconds",
+    "kafka_server_remote_wal_get_seconds",
     PUTS,
     GETS,
+    STORE_KEEPS_DELETED,
 ];
 
 /// The prefixes of the families that [`super::Bill::topics`] needs in addition.
@@ -73,6 +78,12 @@ pub(super) enum Quantity {
     /// The record bytes that were not uploaded so as not to throttle producers, and their copies in other zones.
     Bypassed,
     BypassedCrossZone,
+    /// The sum and the number of the times from the oldest record of a WAL object to the end of its upload.
+    UploadSeconds,
+    TimedUploads,
+    /// The sum and the number of the durations of downloads.
+    DownloadSeconds,
+    TimedDownloads,
 }
 
 /// The cost metrics of one broker, since its start or in a later period.
@@ -89,6 +100,8 @@ pub struct BrokerUsage {
     pub(super) batch_sizes: BTreeMap<Reader, f64>,
     /// The clients that have caused cross-zone traffic in the last minute.
     pub(super) active_clients: BTreeSet<(ClientCause, Reader)>,
+    /// The name of each [`PricedStore`] that bills for deleted objects, with the reason.
+    pub(super) keeps_deleted: BTreeSet<(&'static str, String)>,
     pub(super) has_rack: bool,
     pub(super) has_rack_aware_selector: bool,
     pub(super) has_zone_map: bool,
@@ -137,6 +150,10 @@ impl BrokerUsage {
             "sakia_wal_replicated_bytes_total" => Quantity::Replicated(zone()),
             "sakia_wal_bypassed_bytes_total" => Quantity::Bypassed,
             "sakia_wal_bypassed_cross_zone_bytes_total" => Quantity::BypassedCrossZone,
+            "sakia_wal_publish_age_seconds_sum" => Quantity::UploadSeconds,
+            "sakia_wal_publish_age_seconds_count" => Quantity::TimedUploads,
+            "kafka_server_remote_wal_get_seconds_sum" => Quantity::DownloadSeconds,
+            "kafka_server_remote_wal_get_seconds_count" => Quantity::TimedDownloads,
             "sakia_client_bytes_total" => Quantity::ClientBytes(zone()),
             CLIENT_CROSS_ZONE => {
                 let Some(cause) = ClientCause::of(sample) else { return };
@@ -169,6 +186,10 @@ impl BrokerUsage {
             "sakia_cost_tracking" if item == "zone_map" => self.has_zone_map = value > 0.0,
             "sakia_wal_nonadaptive_partitions" => self.has_nonadaptive_topics |= value > 0.0,
             "sakia_relay_sessions" => self.has_relay_sessions |= value > 0.0,
+            STORE_KEEPS_DELETED if value > 0.0 => {
+                let store = if store == StoreId::Tiered.name() { PricedStore::Tiered } else { PricedStore::Wal };
+                self.keeps_deleted.insert((store.name(), sample.label("reason").to_owned()));
+            }
             CLIENT_ACTIVE if value > 0.0 => {
                 self.active_clients.extend(ClientCause::of(sample).map(|cause| (cause, reader_of(sample))));
             }

@@ -169,6 +169,39 @@ pub const FOREIGN_STORES: Check = Check {
     message: "Store URLs point to locations that do not belong to this cluster",
     fix: "Correct the URL, or run the `sakia store claim` command in the broker's log.",
 };
+pub const EXPIRING_TIERED_STORAGE: Check = Check {
+    id: "expiring_tiered_storage",
+    severity: Degraded,
+    message: "A lifecycle rule expires the objects of tiered storage, which may be the only copy of their records",
+    fix: "Remove the rule, or exclude the prefix of remote.log.storage.url from it. Brokers delete segments \
+          themselves, by the retention of each topic.",
+};
+pub const EXPIRING_WAL_BUCKETS: Check = Check {
+    id: "expiring_wal_buckets",
+    severity: Healthy,
+    message: "Lifecycle rules expire the objects of WAL buckets",
+    fix: "Remove the rules, because brokers delete their own objects. A rule deletes the backups and markers of a \
+          stopped cluster, and records with remote.wal.ack=object that are not tiered in time.",
+};
+pub const VERSIONED_BUCKETS: Check = Check {
+    id: "versioned_buckets",
+    severity: Healthy,
+    message: "Buckets have versioning, so deleted objects are still billed",
+    fix: "Run `aws s3api put-bucket-versioning --bucket BUCKET --versioning-configuration Status=Suspended` or \
+          `gcloud storage buckets update gs://BUCKET --no-versioning`, and delete the noncurrent versions.",
+};
+pub const SOFT_DELETE: Check = Check {
+    id: "soft_delete_buckets",
+    severity: Healthy,
+    message: "Buckets have soft delete, so deleted objects are billed until it ends",
+    fix: "Run `gcloud storage buckets update gs://BUCKET --clear-soft-delete`.",
+};
+pub const UNKNOWN_BUCKET_SETTINGS: Check = Check {
+    id: "unknown_bucket_settings",
+    severity: Healthy,
+    message: "Brokers may not read the settings of buckets, so the bill assumes the default soft delete of 7 days",
+    fix: "Grant them storage.buckets.get, and run `gcloud storage buckets update gs://BUCKET --clear-soft-delete`.",
+};
 pub const REACHED_LIMITS: Check = Check {
     id: "reached_limits",
     severity: Degraded,

@@ -14,9 +14,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sakia_metadata::Image;
+use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::{Limits, samples};
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
 use sakia_protocol::messages::describe_quorum::{DescribeQuorumRequest, PartitionData, ReplicaState, TopicData};
+use sakia_remote::bucket_settings::KeepsDeleted;
 use serde::Serialize;
 
 use self::checks::Check;
@@ -39,6 +41,8 @@ const STALLED: &str = "sakia_broker_stalled";
 const UNREACHABLE_PEERS: &str = "sakia_unreachable_brokers";
 const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 const STORE_FOREIGN: &str = "sakia_store_foreign";
+pub(crate) const STORE_KEEPS_DELETED: &str = "sakia_store_keeps_deleted";
+const STORE_EXPIRY_RULE: &str = "sakia_store_expiry_rule";
 pub(crate) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
 const RECOVERY_BLOCKED: &str = "sakia_wal_recovery_blocked";
@@ -67,6 +71,8 @@ pub const METRICS: &[&str] = &[
     UNREACHABLE_PEERS,
     STORE_UNAVAILABLE,
     STORE_FOREIGN,
+    STORE_KEEPS_DELETED,
+    STORE_EXPIRY_RULE,
     FALLBACK_PARTITIONS,
     TIER_GAPS,
     RECOVERY_BLOCKED,
@@ -269,6 +275,16 @@ impl Health {
                 UNREACHABLE_PEERS => self.add(checks::BROKEN_LINKS, format!("{} from broker {id}", sample.value)),
                 STORE_UNAVAILABLE => self.add(checks::UNAVAILABLE_STORES, store()),
                 STORE_FOREIGN => self.add(checks::FOREIGN_STORES, store()),
+                STORE_KEEPS_DELETED => match sample.label("reason") {
+                    KeepsDeleted::VERSIONING => self.add(checks::VERSIONED_BUCKETS, store()),
+                    KeepsDeleted::SOFT_DELETE => self.add(checks::SOFT_DELETE, store()),
+                    KeepsDeleted::ASSUMED_SOFT_DELETE => self.add(checks::UNKNOWN_BUCKET_SETTINGS, store()),
+                    _ => {}
+                },
+                STORE_EXPIRY_RULE if sample.label("store") == StoreId::Tiered.name() => {
+                    self.add(checks::EXPIRING_TIERED_STORAGE, store())
+                }
+                STORE_EXPIRY_RULE => self.add(checks::EXPIRING_WAL_BUCKETS, store()),
                 FALLBACK_PARTITIONS => self.add(checks::FALLBACK, counted()),
                 LIMIT_USAGE => self.check_limit(id, sample.label("setting"), (sample.value * 100.0).round()),
                 _ => {}

@@ -84,3 +84,17 @@ fn gauges_neither_contradict_nor_repeat_the_image() {
     assert_eq!([with_gauge(1, UNDER_REPLICATED), with_gauge(2, OFFLINE_REPLICAS)], [from_image; 2]);
     assert_eq!(with_gauge(1, OFFLINE_REPLICAS), format!("{from_image},1 on broker 1"));
 }
+
+#[test]
+fn bucket_settings_are_notes_unless_they_delete_tiered_records() {
+    for (family, store, reason, expected) in [
+        (STORE_KEEPS_DELETED, "wal0", "versioning", "healthy; versioned_buckets"),
+        (STORE_KEEPS_DELETED, "tiered", "soft_delete", "healthy; soft_delete_buckets"),
+        (STORE_KEEPS_DELETED, "wal0", "assumed_soft_delete", "healthy; unknown_bucket_settings"),
+        (STORE_EXPIRY_RULE, "wal1", "", "healthy; expiring_wal_buckets"),
+        (STORE_EXPIRY_RULE, "tiered", "", "degraded; expiring_tiered_storage"),
+    ] {
+        let page = format!(r#"{family}{{store="{store}",reason="{reason}"}} 1"#);
+        assert_eq!(assess(|health| health.check_metrics(2, &page)), format!("{expected} {store} from broker 2"));
+    }
+}

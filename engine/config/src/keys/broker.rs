@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::impairment::MAINTENANCE_MODE;
+use sakia_remote::wal::fetch_tags::FETCHERS_MAX;
 use usize_cast::FromUsize;
 
 use super::{
@@ -890,6 +891,16 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "How long a follower may lag behind its leader before it is removed from the ISR.",
     ),
     key(
+        "num.replica.fetchers",
+        int(1, I32),
+        "1",
+        Effect::Set(|c, v| c.replica.fetchers = u8::try_from(v.usize()).unwrap_or(u8::MAX).min(FETCHERS_MAX)),
+        "The number of connections over which a follower fetches from each leader. Increase it if one connection \
+         limits direct replication, as it does at 625 MB/s on EC2. A follower uses only one while most records arrive \
+         through the remote WAL. A value above 16 acts as 16.",
+    )
+    .cluster_wide(),
+    key(
         "replica.fetch.wait.max.ms",
         ms(1, 60_000),
         "500",
@@ -1464,8 +1475,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         int(0, 100),
         "2",
         Effect::Set(|c, v| c.wal.put_hedge_percent = v.u64()),
-        "The maximum percentage of PUT requests that are hedged, that is, sent a second time when they take longer \
-         than the 95th percentile. Both requests are billed. 0 disables hedging.",
+        "The maximum percentage of PUT requests that are hedged, that is, sent a second time because they are slow. \
+         A steady store uses half of it, for its slowest requests. Both requests are billed. 0 disables hedging.",
     ),
     key(
         "remote.wal.get.hedge.max.percent",
@@ -1497,8 +1508,9 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         bytes(4096, 8 << 20),
         "",
         Effect::Set(|c, v| c.wal.upload_bytes = v.optional_usize().unwrap_or(c.wal.default_upload_bytes())),
-        "The size at which a WAL object is uploaded without waiting for the end of the interval. A smaller size costs \
-         more requests at high throughput, but each takes less time. The default is 8 MiB, or a quarter of \
+        "The largest size at which a WAL object is uploaded without waiting for the end of the interval. Below it, \
+         the broker chooses the size that its bucket takes in about one interval, and at least 1 MiB. A smaller size \
+         costs more requests at high throughput, but each takes less time. The default is 8 MiB, or a quarter of \
          `remote.wal.log.manager.combiner.queue.size` if that is less.",
     )
     .cluster_wide(),
@@ -1698,10 +1710,9 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ms(1000, 600_000),
         "20000",
         Effect::Set(|c, v| c.tiered_storage.request_timeout = v.millis()),
-        "How long a request to tiered storage may take before it is retried. Each of the `remote.wal.store.threads` \
-         can have up to 64 parts of 4 MiB in flight, so increase this value if the network cannot transfer that \
-         much within the timeout. A lost request delays everything that depends on it for this long, including a \
-         new leader.",
+        "How long a request to tiered storage may take before it is retried. Many parts of 4 MiB can be in flight at \
+         once, so increase this value if they time out on a slow network. A lost request delays everything that \
+         depends on it for this long, including a new leader.",
     ),
     key(
         "backup.interval.ms",

@@ -23,7 +23,6 @@ pub(crate) static INERT_DYNAMIC_KEYS: &[ConfigKey] = &[
     inert("num.io.threads", int(1, I32), "8"),
     inert("num.network.threads", int(1, I32), "3"),
     inert("num.recovery.threads.per.data.dir", int(1, I32), "2"),
-    inert("num.replica.fetchers", int(1, I32), "1"),
     inert("remote.log.manager.expiration.thread.pool.size", int(1, I32), "10"),
     inert("remote.log.manager.follower.thread.pool.size", int(1, I32), "2"),
     inert("remote.log.reader.threads", int(1, I32), "10"),

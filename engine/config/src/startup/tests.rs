@@ -40,6 +40,30 @@ fn stray_keys_of_clients_plugins_and_old_releases_only_warn() {
 }
 
 #[test]
+fn key_of_another_product_that_promises_protection_is_an_error_unless_it_is_off() {
+    for (name, value, remedy) in [
+        ("rsm.config.encryption.enabled", "true", "`sse`"),
+        ("rsm.config.storage.s3.sse.kms.key.id", "hunter2", "`sse-kms-key-id`"),
+        ("rsm.config.storage.serverSideEncryption", "AES256", "`sse`"),
+        ("confluent.tier.s3.sse.algorithm", "AES256", "`sse`"),
+        ("confluent.tier.s3.sse.customer.encryption.key", "hunter2", "`sse`"),
+        ("cloud_storage_kms_key_id", "hunter2", "`sse-kms-key-id`"),
+        ("enable.fips", "true", "AWS_USE_FIPS_ENDPOINT"),
+        ("fips_mode", "enabled", "AWS_USE_FIPS_ENDPOINT"),
+        ("listener.name.external.enable.fips", "true", "AWS_USE_FIPS_ENDPOINT"),
+    ] {
+        let (severity, message) = only_problem(name, value);
+        assert!(severity == Error && message.contains(remedy) && !message.contains("hunter2"), "{name}: {message}");
+        for off in ["", "False", "none", "disabled"] {
+            assert_eq!(only_problem(name, off).0, Warning, "{name}={off}");
+        }
+    }
+    for name in ["rsm.config.chunk.size", "plugin.classes", "listener.name.encrypted.connections.max.idle.ms"] {
+        assert_eq!(only_problem(name, "1").0, Warning, "{name}");
+    }
+}
+
+#[test]
 fn warning_names_the_nearest_key() {
     for (name, nearest) in [
         ("num.partitons", "num.partitions"),

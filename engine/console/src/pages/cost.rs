@@ -268,6 +268,7 @@ mod tests {
         let list = ListQuery::parse(&context, &["-cost"]).unwrap();
         let page = "sakia_cost_measured_seconds_total 10\nsakia_cost_dollars_total{cause=\"tier_read\"} 2\n\
             sakia_cost_dollars_total{cause=\"fetch\"} 2\n\
+            sakia_wal_publish_age_seconds_sum 1.7\nsakia_wal_publish_age_seconds_count 100\n\
             sakia_client_cross_zone_bytes_total{client_id=\"billing\",cause=\"fetch\"} 3072\n";
         let bill = Bill::new(&[BrokerUsage::parse(page)]);
         let response = DescribeMetricsResponse { history_timestamps_ms: vec![-9_000, 0], ..Default::default() };
@@ -282,7 +283,7 @@ mod tests {
             saving: Some(amount),
         };
         let cases: [(Tab, &[&str]); 4] = [
-            (Tab::Causes, &["$518,400.00", "50%", "<polyline", "headline neutral", "$1,036,800.00"]),
+            (Tab::Causes, &["$518,400.00", "50%", "<polyline", "headline neutral", "$1,036,800.00", "about 17 ms"]),
             (Tab::Zones, &["billing", "3 KiB", "read across zones (ended)"]),
             (Tab::Topics, &["Other topics", "2 KiB", "$7.00"]),
             (Tab::Clients, &["audit", "$3.00"]),

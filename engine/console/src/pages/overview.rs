@@ -146,7 +146,7 @@ fn problem(Finding { check, affected }: &Finding) -> Problem {
         "offline_partitions" | "under_min_isr_partitions" | "under_replicated_partitions" => {
             "/topics?unhealthy=1&internal=1"
         }
-        "tiered_log_gaps" => "/topics",
+        "tiered_log_gaps" | "expiring_tiered_storage" => "/topics",
         "hanging_transactions" => "/transactions",
         "unavailable_stores"
         | "foreign_stores"

@@ -1,8 +1,8 @@
 //! Bounds the number and size of the followers' fetch sessions on one shard.
 //!
-//! Any connection can claim to be a follower. A follower needs only one session per leader, so a new session evicts the
-//! oldest one of the same broker. Rejecting the new one instead would let connections that were lost without notice
-//! lock the follower out.
+//! Any connection can claim to be a follower. A follower needs only one session per leader and fetcher, so a new
+//! session evicts the oldest one of the same fetcher. Rejecting the new one instead would let connections that were
+//! lost without notice lock the follower out.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -15,8 +15,8 @@ use sakia_protocol::ids::BrokerId;
 
 use super::ReplicaSession;
 
-/// The number of sessions per registered broker. All other followers share the same number.
-const SESSIONS_PER_BROKER_MAX: usize = 2;
+/// The number of sessions per fetcher of a registered broker. All other followers share the same number.
+const SESSIONS_PER_FETCHER_MAX: usize = 2;
 
 /// How many more partitions than the cluster has a session may list, because the follower's metadata can be older or
 /// newer than the leader's.
@@ -54,8 +54,8 @@ impl ReplicaSessionSlot {
 /// The connections of one shard that have a replica fetch session.
 #[derive(Default)]
 pub struct ReplicaSessionRegistry {
-    /// The sessions of each broker, oldest first. Those whose broker epoch is not registered are under `None`.
-    by_broker: BTreeMap<Option<BrokerId>, VecDeque<Weak<ReplicaSessionSlot>>>,
+    /// The sessions by broker and fetcher, oldest first. The broker is `None` if its epoch is not registered.
+    by_fetcher: BTreeMap<(Option<BrokerId>, u8), VecDeque<Weak<ReplicaSessionSlot>>>,
 }
 
 /// A fetch lists far more partitions than the cluster has.
@@ -72,6 +72,7 @@ impl ReplicaSessionRegistry {
         &mut self,
         slot: &Rc<ReplicaSessionSlot>,
         replica: FetchReplica,
+        fetcher: u8,
         partitions: usize,
         image: &Image,
     ) -> Result<(), TooManyPartitions> {
@@ -82,13 +83,13 @@ impl ReplicaSessionRegistry {
             }
         }
         let slot = Rc::downgrade(slot);
-        self.by_broker.retain(|_, slots| {
+        self.by_fetcher.retain(|_, slots| {
             slots.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&slot));
             !slots.is_empty()
         });
         let is_registered = replica.epoch.is_some_and(|epoch| image.broker_at(replica.id, epoch).is_some());
-        let slots = self.by_broker.entry(is_registered.then_some(replica.id)).or_default();
-        if slots.len() == SESSIONS_PER_BROKER_MAX
+        let slots = self.by_fetcher.entry((is_registered.then_some(replica.id), fetcher)).or_default();
+        if slots.len() == SESSIONS_PER_FETCHER_MAX
             && let Some(oldest) = slots.pop_front().as_ref().and_then(Weak::upgrade)
         {
             oldest.evict();

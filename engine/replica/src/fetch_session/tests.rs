@@ -278,7 +278,8 @@ fn replica_session_reads_updated_unfinished_and_due_partitions() {
         let sequence = FetchSequence { session: 1, number };
         let wants = FetchPreference::Bytes;
         let replica = FetchReplica { id: BrokerId::new(2), epoch: Some(BrokerEpoch::new(broker_epoch)) };
-        session.apply(replica, &WalRequest { sequence, wants, changes: changes.iter().map(change).collect() }).unwrap();
+        let changes = changes.iter().map(change).collect();
+        session.apply(replica, &WalRequest { sequence, wants, fetcher: 0, download_mib: 0, changes }).unwrap();
         let reads = session.take_reads(1, Instant::from_duration(Duration::from_secs(second)));
         let mut is_full = false;
         let result = |read: &PartitionRead| {

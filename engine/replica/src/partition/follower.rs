@@ -21,7 +21,7 @@ use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::follower::{BatchSpan, FollowerInit, SliceMismatch, first_needed};
-use sakia_replication::limits::BUFFERED_SLICES_MAX;
+use sakia_replication::limits::InFlightLimit;
 use sakia_replication::read_replicas::ReadReplicaLag;
 use sakia_replication::truncation::{EpochEndOffset, truncation_offset};
 use sakia_replication::{FetchedSlice, FollowerState, IndexedSlice, OfferResult};
@@ -40,7 +40,7 @@ pub const APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The state of a follower in one leader epoch.
 pub(super) struct Follower {
     pub(super) state: FollowerState,
-    /// Downloaded slices that enter the WAL index once the log contains them (R8). At most [`BUFFERED_SLICES_MAX`].
+    /// Downloaded slices that enter the WAL index once the log contains them (R8). It is as bounded as the buffer.
     unindexed: Vec<IndexedSlice>,
     /// A slice that did not fit in the log's tail memory. The append is retried after the next write.
     stalled: Option<(FetchedSlice, Source)>,
@@ -141,7 +141,8 @@ impl Follower {
             log_end_offset: replica.log.log_end_offset(),
             written_offset: replica.log.written_offset(),
             high_watermark: replica.high_watermark(),
-        });
+        })
+        .with_in_flight_limit(InFlightLimit::new(replica.context.config.memory.wal_download_bytes));
         replica.reset_high_watermark(state.high_watermark());
         log_state_change!(
             &replica.topic,
@@ -399,7 +400,7 @@ impl Follower {
             }
         }
         if !is_fill {
-            if self.unindexed.len() >= BUFFERED_SLICES_MAX {
+            if self.unindexed.len() >= self.state.buffered_slices_max() {
                 self.unindexed.remove(0);
             }
             self.unindexed.push(IndexedSlice::new(object, header));

@@ -17,7 +17,8 @@ use sakia_remote::ObjectReference;
 use sakia_remote::cost::ZoneRelation;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 use sakia_remote::wal::object::SliceHeader;
-use sakia_replication::read_ahead::ReadAheadLimit;
+use sakia_replication::limits::InFlightLimit;
+use sakia_replication::read_ahead::{MissingObjects, ReadAheadLimit};
 use sakia_replication::{GetFailure, IndexedSlice, SessionClock};
 use sakia_security::quota::Quota;
 
@@ -151,6 +152,8 @@ pub struct ReplicaFetchParams {
     pub wants: FetchPreference,
     /// The last WAL object for which lagging partitions may be sent references.
     pub read_ahead_limit: ReadAheadLimit,
+    /// What the follower has memory for.
+    pub in_flight_limit: InFlightLimit,
     pub session: SessionClock,
     /// What the fetch session has used of the follower's `follower.replication.throttled.rate`.
     pub quota: ReplicationQuota,
@@ -287,8 +290,8 @@ pub struct ReplicaReadResult {
     pub data: FetchPartitionData,
     /// The slices that the follower should download from the remote WAL.
     pub references: Vec<SliceReference>,
-    /// The sequence number of the first WAL object with records that a lagging follower is missing.
-    pub first_missing_object: Option<u64>,
+    /// The WAL objects with records that a lagging follower is missing.
+    pub missing_objects: Option<MissingObjects>,
     pub next_read: NextRead,
 }
 
@@ -320,7 +323,7 @@ impl ReplicaReadResult {
 
 impl From<FetchPartitionData> for ReplicaReadResult {
     fn from(data: FetchPartitionData) -> Self {
-        Self { data, references: Vec::new(), first_missing_object: None, next_read: NextRead::NextAttempt }
+        Self { data, references: Vec::new(), missing_objects: None, next_read: NextRead::NextAttempt }
     }
 }
 
@@ -328,7 +331,8 @@ impl From<FetchPartitionData> for ReplicaReadResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SliceReference {
     pub object: ObjectReference,
-    /// The byte position in the object at which the slice ends. A download must read at least this far.
+    /// The byte positions in the object at which the slice starts and ends.
+    pub start: u32,
     pub end: u32,
 }
 

@@ -3,7 +3,7 @@
 use sakia_log::{AtLeastOne, LogRead, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_replication::{FetchPlan, ReplicaFetch, ReplicaFetchError, ResponseBudget};
+use sakia_replication::{FetchPlan, IndexedSlice, ReplicaFetch, ReplicaFetchError, ResponseBudget};
 use usize_cast::{FromUsize, IntoUsize};
 
 use super::leader::{PlannedFetch, Rejection, UNSETTLED_READ_INTERVAL};
@@ -28,12 +28,11 @@ impl ReplicaRead<'_> {
         replica.delayed.borrow_mut().replica_fetches.suspend(waiter);
         let planned = self.plan(budget);
         replica.delayed.borrow_mut().replica_fetches.subscribe(waiter, read.request_index);
-        let PlannedFetch { fetch_offset, plan, first_missing_object, throttle, is_paced } = match planned {
+        let PlannedFetch { fetch_offset, plan, missing_objects, throttle, is_paced } = match planned {
             Ok(planned) => planned,
             Err(rejection) => return self.reject(rejection).into(),
         };
-        let mut result =
-            ReplicaReadResult { first_missing_object, ..replica.empty_fetch_data(read.request_index).into() };
+        let mut result = ReplicaReadResult { missing_objects, ..replica.empty_fetch_data(read.request_index).into() };
         let mut replan_at = None;
         match plan {
             FetchPlan::Empty { until } => replan_at = until,
@@ -47,8 +46,8 @@ impl ReplicaRead<'_> {
                 throttle.record_follower_bytes(&params.quota, || raw_bytes.sum());
                 // More references may be due before the follower has written these.
                 replan_at = is_paced.then(clock);
-                result.references =
-                    slices.iter().map(|slice| SliceReference { object: slice.object, end: slice.end }).collect();
+                let reference = |&IndexedSlice { object, start, end, .. }| SliceReference { object, start, end };
+                result.references = slices.iter().map(reference).collect();
             }
             FetchPlan::Direct { from, below, reason } => {
                 let remaining = budget.bytes_left().into_usize();
@@ -89,7 +88,7 @@ impl ReplicaRead<'_> {
             return result;
         }
         // Every attempt reads the lagging partitions, because the read-ahead limit depends on all of them.
-        if first_missing_object.is_none()
+        if missing_objects.is_none()
             && let Some(leader) = partition.leader()
         {
             result.next_read = leader.next_replica_read(replica, params.broker, fetch_offset, replan_at);

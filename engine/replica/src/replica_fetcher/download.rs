@@ -15,7 +15,7 @@ pub const LONG_SLICE_BYTES: u64 = 64 << 10;
 
 /// A WAL object to download, with the partitions that may need slices of it.
 pub struct DownloadRequest {
-    /// The object and the number of bytes to read from it.
+    /// The object and the range to read from it.
     pub object: ReferencedObject,
     /// All partitions of the fetch session, sorted by partition. An object may contain slices of partitions for which
     /// the leader did not reference it.

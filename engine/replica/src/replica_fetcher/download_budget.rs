@@ -9,7 +9,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use sakia_io::{Signal, timeout};
@@ -95,6 +95,32 @@ impl Drop for DownloadPermit {
             counter.fetch_sub(self.bytes.get(), Ordering::Relaxed);
         }
         self.budget.0.freed.raise();
+    }
+}
+
+/// One fetch session's claim to an equal part of the broker's download budget. The leader keeps the read-ahead of a
+/// lagging follower within it.
+pub(super) struct SessionShare {
+    sessions: Arc<AtomicUsize>,
+    max_broker_bytes: usize,
+}
+
+impl SessionShare {
+    /// All shares in a broker must use the same counter of `sessions`.
+    pub(super) fn new(sessions: Arc<AtomicUsize>, max_broker_bytes: usize) -> Self {
+        sessions.fetch_add(1, Ordering::Relaxed);
+        Self { sessions, max_broker_bytes }
+    }
+
+    pub(super) fn mib(&self) -> u32 {
+        let bytes = self.max_broker_bytes / self.sessions.load(Ordering::Relaxed);
+        u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
+    }
+}
+
+impl Drop for SessionShare {
+    fn drop(&mut self) {
+        self.sessions.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -23,18 +23,20 @@ use sakia_log::limits::JOURNAL_BYPASS_BYTES;
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::binary::DecodeError;
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIERED};
 use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData, ReplicaState};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use sakia_remote::ReferencedObject;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, WalResponse};
 use tracing::{debug, info, warn};
 use usize_cast::FromUsize;
 
-use super::Fetcher;
 use super::download::{DownloadRequest, LONG_SLICE_BYTES, SessionRecipient, SliceRecipient};
+use super::download_budget::SessionShare;
 use super::fetch_session::ReplicaFetchSession;
 use super::partitions::{FetchedPartition, INITIAL_PARTITION_BACKOFF};
+use super::{Fetcher, FetcherContext};
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
 use crate::placement::ShardId;
 use crate::replica_manager::messages::ReplicaMessage;
@@ -83,6 +85,7 @@ struct LeaderConnection {
     /// The session of the most recent fetch.
     session: Rc<RefCell<ReplicaFetchSession>>,
     in_flight: VecDeque<InFlightFetch>,
+    download_share: SessionShare,
 }
 
 /// Fetches from the leader for as long as the shard runs.
@@ -94,11 +97,11 @@ pub(super) async fn run(fetcher: Rc<Fetcher>) {
             fetcher.state_changed.wait().await;
             continue;
         }
-        match connect(&fetcher) {
+        match connect(&fetcher.context, fetcher.leader) {
             Some(peer) => {
                 fetcher.needs_new_session.set(false);
                 let started = now();
-                fetcher.sessions_started.set(fetcher.sessions_started.get() + 1);
+                fetcher.take_session_number();
                 let ended = run_session(&fetcher, peer.clone()).await;
                 debug!(leader = %fetcher.leader, reason = %ended, "replica fetch session ended");
                 if matches!(ended, SessionEnd::Failed(_)) {
@@ -137,14 +140,14 @@ fn warn_if_unreachable(peer: &PeerClient, ended: &SessionEnd, since: Instant) ->
 }
 
 /// Creates a client that connects on its first request. Returns `None` if the leader's address is unknown.
-pub(super) fn connect(fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
-    let (host, port) = fetcher.replicas.metadata().peer_address(fetcher.leader)?;
-    let client_id = format!("sakia-replica-{}", fetcher.replicas.config.node_id);
+pub(super) fn connect(context: &FetcherContext, leader: BrokerId) -> Option<Rc<PeerClient>> {
+    let (host, port) = context.replicas.metadata().peer_address(leader)?;
+    let client_id = format!("sakia-replica-{}", context.replicas.config.node_id);
     // Each shard of the leader may exceed its share of the fetch's limit by one batch. A follower that rejected such a
     // response would receive it again and again.
     let address = PeerAddress { host, port, client_id, max_response_bytes: usize::MAX };
-    let client = fetcher.replicas.inter_broker.client(address, TaskPriority::Foreground);
-    Some(Rc::new(client.with_sent_bytes_counter(fetcher.sent_bytes.clone())))
+    let client = context.replicas.inter_broker.client(address, TaskPriority::Foreground);
+    Some(Rc::new(client.with_sent_bytes_counter(context.sent_bytes.clone())))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -177,7 +180,9 @@ enum SessionError {
 
 async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd {
     let mut is_established = false;
-    let mut connection = LeaderConnection { peer, session: Rc::default(), in_flight: VecDeque::new() };
+    let sessions = fetcher.replicas().context().uploads.bucket.fetch_sessions.clone();
+    let download_share = SessionShare::new(sessions, fetcher.replicas().config.memory.wal_download_bytes);
+    let mut connection = LeaderConnection { peer, session: Rc::default(), in_flight: VecDeque::new(), download_share };
     loop {
         if fetcher.needs_new_session.take() {
             return SessionEnd::Restart;
@@ -216,7 +221,11 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
                 if !std::mem::replace(&mut is_established, true) {
                     info!(leader = %fetcher.leader, "established replica fetch session");
                 }
-                let is_written_soon = has_few_records(&response);
+                let record_bytes = record_bytes(&response);
+                fetcher.direct_bytes.update(|bytes| bytes + u64::from_usize(record_bytes));
+                // The journal takes so few records. More wait for the disk, and the transfer of the next response
+                // should overlap with that.
+                let is_written_soon = (1..JOURNAL_BYPASS_BYTES).contains(&record_bytes);
                 if let Err(error) = handle_response(fetcher, &session, response, &connection.peer).await {
                     return SessionEnd::Failed(error);
                 }
@@ -233,12 +242,9 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
     }
 }
 
-/// Returns whether a response has records, but so few that the journal takes them. More records wait for the disk, and
-/// the transfer of the next response should overlap with that.
-fn has_few_records(response: &FetchResponse) -> bool {
+fn record_bytes(response: &FetchResponse) -> usize {
     let entries = response.responses.iter().flat_map(|topic| &topic.partitions);
-    let bytes: usize = entries.filter_map(|entry| entry.records.as_ref()).map(Bytes::len).sum();
-    (1..JOURNAL_BYPASS_BYTES).contains(&bytes)
+    entries.filter_map(|entry| entry.records.as_ref()).map(Bytes::len).sum()
 }
 
 /// Waits briefly for the followers to write a response, so that the next fetch can report their new offsets.
@@ -273,20 +279,20 @@ async fn wait_for_deadline(fetcher: &Fetcher) {
 fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
     let mut partitions = fetcher.partitions.borrow_mut();
     partitions.expire_deadlines(now());
-    partitions.pause_throttled(now(), || fetcher.replicas.context().follower_throttle_time());
-    let Some(replica_epoch) = fetcher.replicas.metadata().broker_epoch() else { return false };
+    partitions.pause_throttled(now(), || fetcher.replicas().context().follower_throttle_time());
+    let Some(replica_epoch) = fetcher.replicas().metadata().broker_epoch() else { return false };
     if !partitions.has_active_partition() {
         return false;
     }
-    let replica_id = fetcher.replicas.config.node_id.get();
-    let config = &fetcher.replicas.config.replica;
+    let replica_id = fetcher.replicas().config.node_id.get();
+    let config = &fetcher.replicas().config.replica;
     // The response limit is also the partition limit, because an object is read once however much of it belongs to one
     // partition. The leader limits direct replication by its own `replica.fetch.max.bytes`.
     let bytes_max = i32::try_from(config.max_response_bytes.min(FETCH_BYTES_MAX)).unwrap_or(i32::MAX);
     let mut topics = Vec::new();
     if !connection.session.borrow().matches(&partitions) {
         if fetcher.needs_resend.take() {
-            fetcher.sessions_started.set(fetcher.sessions_started.get() + 1);
+            fetcher.take_session_number();
         }
         let session = ReplicaFetchSession::new(&mut partitions, now());
         topics = session.topics(bytes_max);
@@ -297,18 +303,20 @@ fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
         return false;
     }
     fetcher.fetches_sent.set(fetcher.fetches_sent.get() + 1);
-    let position = FetchSequence { session: fetcher.sessions_started.get(), number: fetcher.fetches_sent.get() };
-    let uploads = &fetcher.replicas.context().uploads;
+    let position = FetchSequence { session: fetcher.session_number.get(), number: fetcher.fetches_sent.get() };
+    let uploads = &fetcher.replicas().context().uploads;
     let is_bucket_readable = fetcher.bucket.get().is_none_or(|bucket| uploads.bucket.is_usable(bucket, now()));
     let wants =
         if uploads.is_enabled() && is_bucket_readable { FetchPreference::References } else { FetchPreference::Bytes };
+    let download_mib = connection.download_share.mib();
+    let wal_request = WalRequest { sequence: position, wants, fetcher: fetcher.index, download_mib, changes };
     let request = FetchRequest {
         max_wait_ms: i32::try_from(config.max_fetch_wait.as_millis()).unwrap_or(i32::MAX),
         min_bytes: 1,
         max_bytes: bytes_max,
         topics,
         replica_state: ReplicaState { replica_id, replica_epoch: replica_epoch.get() },
-        sakia_wal: Some(WalRequest { sequence: position, wants, changes }.encode()),
+        sakia_wal: Some(wal_request.encode()),
         ..FetchRequest::default()
     };
     let request_timeout = config.max_fetch_wait * 2 + Duration::from_secs(5);
@@ -378,10 +386,10 @@ async fn deliver(fetcher: &Fetcher, by_shard: ResultsByShard) {
         let mut results = results.into_iter();
         while results.len() > RESULTS_PER_MESSAGE_MAX {
             let part = results.by_ref().take(RESULTS_PER_MESSAGE_MAX).collect();
-            fetcher.replicas.deliver(owner, ReplicaMessage::FetchResults(part)).await;
+            fetcher.replicas().deliver(owner, ReplicaMessage::FetchResults(part)).await;
             maybe_yield().await;
         }
-        fetcher.replicas.deliver(owner, ReplicaMessage::FetchResults(results.collect())).await;
+        fetcher.replicas().deliver(owner, ReplicaMessage::FetchResults(results.collect())).await;
     }
 }
 
@@ -423,19 +431,20 @@ fn back_off(fetcher: &Fetcher, fetch_state: &PartitionFetchState) {
 
 /// Requests one download per referenced object. Any partition whose log the leader has checked may take a slice of it.
 async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>, wal: WalResponse) {
-    let (Some(downloads), Some(newest)) = (&fetcher.downloads, wal.objects.last()) else { return };
+    let (Some(downloads), Some(newest)) = (&fetcher.context.downloads, wal.objects.last()) else { return };
     fetcher.bucket.set(Some(newest.object.bucket));
     let recipients = session.borrow().recipients();
     let referenced = wal.referenced.iter().map_while(|index| recipients.get(usize::try_from(index).ok()?));
     let referenced: Arc<[SliceRecipient]> = referenced.filter_map(SessionRecipient::current).collect();
-    let bytes: u64 = wal.objects.iter().map(|object| u64::from(object.get_end)).sum();
+    let bytes: u64 = wal.objects.iter().map(ReferencedObject::needed_bytes).sum();
+    fetcher.referenced_bytes.update(|referenced| referenced + bytes);
     // The offsets of many short slices are reported in one fetch, and those of long slices as each is written.
     if bytes < LONG_SLICE_BYTES * u64::from_usize(referenced.len()) {
         let mut partitions = fetcher.partitions.borrow_mut();
         referenced.iter().for_each(|slice| partitions.expect_write(&slice.key, slice.generation));
     }
     let objects = wal.objects.into_iter().map(|object| {
-        let permit = fetcher.budget.acquire(u64::from(object.get_end));
+        let permit = fetcher.budget.acquire(object.needed_bytes());
         DownloadRequest { object, recipients: recipients.clone(), referenced: referenced.clone(), permit }
     });
     let _ = downloads.send(objects.collect()).await;
@@ -514,7 +523,7 @@ async fn list_offsets(
         timestamp,
     };
     // ListOffsets identifies topics only by name.
-    let topics = fetcher.replicas.with_image(|image| {
+    let topics = fetcher.replicas().with_image(|image| {
         let by_topic = states.chunk_by(|one, next| one.key.topic_id == next.key.topic_id);
         let topic = |topic_states: &[PartitionFetchState]| {
             let name = image.topic(&topic_states[0].key.topic_id)?.name.clone();
@@ -522,13 +531,13 @@ async fn list_offsets(
         };
         by_topic.filter_map(topic).collect()
     });
-    let replica_id = fetcher.replicas.config.node_id.get();
+    let replica_id = fetcher.replicas().config.node_id.get();
     let request = ListOffsetsRequest { replica_id, topics, ..ListOffsetsRequest::default() };
     let Ok(response) = peer.call(&request, LIST_OFFSETS_VERSION, LIST_OFFSETS_TIMEOUT).await else {
         return BTreeMap::new();
     };
     let results = response.topics.into_iter().flat_map(|topic| {
-        let topic_id = fetcher.replicas.with_image(|image| Some(image.topic_named(&topic.name)?.id));
+        let topic_id = fetcher.replicas().with_image(|image| Some(image.topic_named(&topic.name)?.id));
         topic.partitions.into_iter().filter_map(move |entry| {
             let key =
                 TopicIdPartition { topic_id: topic_id?, partition: PartitionIndex::from_wire(entry.partition_index)? };

@@ -23,6 +23,8 @@ pub struct BucketState {
     /// The bytes of WAL objects that the replica fetchers have requested and not yet received, or that a recovery has
     /// cached.
     pub download_bytes: Arc<AtomicU64>,
+    /// The number of replica fetch sessions that this broker has with leaders.
+    pub(crate) fetch_sessions: Arc<AtomicUsize>,
     uploads_adaptive_topics: Arc<AtomicBool>,
     /// The latest time in nanoseconds at which the sequenced stream certainly had no seal.
     unsealed_at: Arc<AtomicU64>,

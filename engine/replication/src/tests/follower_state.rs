@@ -6,7 +6,7 @@ use super::super::follower::{
     BatchSpan, DropReason, FetchedSlice, FollowerInit, FollowerState, OfferResult, SliceMismatch, first_needed,
 };
 use super::super::follower_fetching::preferred_replica;
-use super::super::limits::{BUFFERED_BYTES_MAX, BUFFERED_SLICES_MAX};
+use super::super::limits::InFlightLimit;
 use super::*;
 
 fn following(end: i64) -> FollowerState {
@@ -99,11 +99,13 @@ fn reorder_buffer_is_bounded_in_count_and_bytes() {
         base += 1;
         number += 1;
     }
-    assert_eq!(number, BUFFERED_SLICES_MAX);
+    assert_eq!(number, 256);
     let mut follower = following(0);
-    let large = FetchedSlice { bytes: Bytes::from(vec![0; BUFFERED_BYTES_MAX / 2 + 1]), ..part(10, 20) };
+    let large = FetchedSlice { bytes: Bytes::from(vec![0; InFlightLimit::MIN.bytes + 1]), ..part(10, 20) };
     assert_eq!(follower.offer(large.clone()), OfferResult::Buffered);
-    assert_eq!(follower.offer(FetchedSlice { base: at(20), next: at(30), ..large }), OfferResult::BufferFull);
+    let second = FetchedSlice { base: at(20), next: at(30), ..large };
+    assert_eq!(follower.offer(second.clone()), OfferResult::BufferFull);
+    assert_eq!(follower.with_in_flight_limit(InFlightLimit::new(40 << 20)).offer(second), OfferResult::Buffered);
 }
 
 #[test]

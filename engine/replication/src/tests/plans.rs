@@ -1,8 +1,7 @@
 //! Tests the leader's choice between references, direct replication and waiting (R9, R12).
 
-use super::super::fetch_plan::{
-    FallbackReason, FetchPlan, FetchPlanContext, ResponseBudget, first_missing_object, plan,
-};
+use super::super::fetch_plan::{FallbackReason, FetchPlan, FetchPlanContext, ResponseBudget, missing_objects, plan};
+use super::super::limits::InFlightLimit;
 use super::super::progress::DeliveryMode;
 use super::super::read_ahead::ReadAheadLimit;
 use super::super::upload::UploadProgress;
@@ -54,7 +53,7 @@ impl Case {
     fn first_missing(&mut self, request: ReplicaFetch, now: u64) -> Option<u64> {
         let validated = checked(request, &self.leader, self.appended);
         self.leader.on_follower_fetch(&validated, ms(now));
-        first_missing_object(&validated, self.context(now))
+        missing_objects(&validated, self.context(now)).map(|missing| missing.first)
     }
 
     fn context(&self, now: u64) -> FetchPlanContext<'_> {
@@ -68,6 +67,7 @@ impl Case {
             bytes_max: 1 << 20,
             partition_bytes_max: 1 << 20,
             read_ahead_limit: ReadAheadLimit { plain: self.read_ahead_limit, ..ReadAheadLimit::default() },
+            in_flight_limit: InFlightLimit::MIN,
             fallback_after: FALLBACK,
             now: ms(now),
         }
@@ -270,6 +270,8 @@ fn lagging_follower_gets_references_up_to_read_ahead_limit() {
     assert_eq!(case.first_missing(fetch(OTHER, (1, 4), 30), behind + 3), Some(12));
     case.read_ahead_limit = 12;
     assert_eq!(case.handle_fetch(fetch(OTHER, (1, 5), 30), behind + 4), FetchPlan::References(vec![slice(12, 30, 40)]));
+    assert_eq!(case.first_missing(fetch(OTHER, (1, 6), 30), behind + 400), Some(12), "the bucket may be slow");
+    let behind = behind + u64::try_from(FALLBACK.as_millis()).expect("the time is short");
     // A stalled partition does not hold back the others.
     assert_eq!(case.first_missing(fetch(OTHER, (1, 6), 30), behind + 400), None);
     assert_eq!(case.first_missing(fetch(OTHER, (1, 7), 40), behind + 401), None, "the follower is caught up");

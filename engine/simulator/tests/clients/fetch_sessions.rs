@@ -291,7 +291,7 @@ async fn fetch_as_replica(kafka: &KafkaClient, replica_id: i32, number: u64, par
         max_wait_ms: if partitions == 0 { 1000 } else { 0 },
         topics: (partitions > 0).then(|| unknown_topic(partitions)).into_iter().collect(),
         replica_state: ReplicaState { replica_id, replica_epoch: 1 },
-        sakia_wal: Some(WalRequest { sequence, wants, changes }.encode()),
+        sakia_wal: Some(WalRequest { sequence, wants, fetcher: 0, download_mib: 0, changes }.encode()),
         ..FetchRequest::default()
     };
     kafka.peer(1).expect("metadata should be available").call(&request, 17, SECOND * 5).await.is_ok()

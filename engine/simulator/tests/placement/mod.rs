@@ -1,6 +1,7 @@
 //! Tests of replicas that move between brokers, log directories and shards.
 
 pub mod fill;
+pub mod large_cluster;
 pub mod log_dir_moves;
 pub mod reassignments;
 pub mod shard_moves;

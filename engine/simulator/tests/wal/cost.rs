@@ -11,6 +11,7 @@ use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use sakia_remote::cost::model::{ObjectCut, Workload, replication_costs};
 use sakia_remote::cost::{MONTH_SECONDS, Verb};
+use sakia_remote::profile::StoreProfile;
 
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
@@ -23,8 +24,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "load";
 const UPLOAD_BYTES: &str = "remote.wal.log.manager.combiner.task.upload.bytes";
 
-/// The mean latency of a PUT to the simulated bucket.
-const PUT_LATENCY: Duration = Duration::from_millis(6);
+/// The mean latencies of the simulator's default bucket.
+const STORE: StoreProfile = StoreProfile::ideal(Duration::from_millis(6), Duration::from_millis(5));
 
 /// The largest relative error of the model, for each request count, each byte count and the total cost.
 const TOLERANCE: f64 = 0.05;
@@ -121,7 +122,7 @@ impl Fixture {
         let request_bytes = self.start_producer(value_bytes, per_second);
         let bytes_per_second = request_bytes * f64::from(per_second);
         let partitions = self.partitions.unsigned_abs();
-        let workload = Workload { bytes_per_second, request_bytes, partitions, put_latency: PUT_LATENCY, ..shape };
+        let workload = Workload { bytes_per_second, request_bytes, partitions, ..shape };
         let wal = cluster.brokers[0].config().wal.clone();
         let traffic = workload.traffic(&wal.upload_settings(), &wal.prices);
         assert_eq!(traffic.cut, cut);
@@ -158,7 +159,7 @@ fn two_brokers(configs: &[(&'static str, &str)]) -> Fixture {
 }
 
 fn one_follower() -> Workload {
-    Workload::new(1.0, 1)
+    Workload { store: STORE, ..Workload::new(1.0, 1) }
 }
 
 #[test]
@@ -194,7 +195,11 @@ fn model_matches_when_the_size_limit_cuts_objects() {
 
 #[test]
 fn model_matches_when_objects_wait_for_concurrent_uploads() {
-    two_brokers(&[(UPLOAD_BYTES, "4096")]).assert_model_matches(2000, 5000, one_follower(), ObjectCut::Concurrency);
+    let wal_store = StoreProfile::ideal(Duration::from_millis(100), Duration::from_millis(4));
+    let cluster = Cluster::started(1, &ClusterSpec { wal_store, ..spec(2, &[]) });
+    let fixture = Fixture::new(cluster, &[&[1, 2], &[1, 2]], &[]);
+    let store = StoreProfile { put: STORE.slowed(20).put, ..STORE };
+    fixture.assert_model_matches(2000, 500, Workload { store, ..one_follower() }, ObjectCut::Concurrency);
 }
 
 #[test]
@@ -207,7 +212,7 @@ fn model_matches_under_a_put_limit() {
 fn model_matches_when_followers_are_spread_over_more_brokers() {
     let cluster = Cluster::started(1, &ClusterSpec { shards: 2, ..spec(4, &[]) });
     let fixture = Fixture::new(cluster, &[&[1, 2, 3], &[1, 2, 4], &[1, 3, 4]], &[]);
-    let shape = Workload { follower_brokers: 3, ..Workload::new(1.0, 2) };
+    let shape = Workload { follower_brokers: 3, store: STORE, ..Workload::new(1.0, 2) };
     fixture.assert_model_matches(5000, 600, shape, ObjectCut::Interval);
 }
 

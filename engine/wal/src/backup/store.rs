@@ -12,6 +12,7 @@ use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_replica::cluster::stores::StoreHandle;
 use sakia_store::ObjectStore;
+use sakia_store::renewal::RenewalTimer;
 use sakia_tiered::{TieredStoreFactory, with_retry};
 use tracing::debug;
 
@@ -25,6 +26,10 @@ const UPLOADS_PER_BUCKET_MAX: usize = 16;
 /// to the other buckets.
 const REPAIR_INTERVAL: Duration = Duration::from_mins(10);
 const REPAIR_BURST: u32 = 5;
+
+/// The interval at which everything is backed up again, so that a lifecycle rule does not expire the latest backups. It
+/// is longer than that of other objects, because every broker uploads the whole image and failures are repaired.
+const RENEWAL_INTERVAL: Duration = Duration::from_hours(6);
 
 /// Creates one client per bucket, in the configured order, on the thread that will use them.
 type OpenBuckets = Arc<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send + Sync>;
@@ -54,6 +59,7 @@ pub struct BackupStores {
     buckets: Vec<Rc<BackupBucket>>,
     pub(crate) prefix: String,
     repairs: Cell<u64>,
+    renewal: RenewalTimer,
 }
 
 struct BackupBucket {
@@ -85,7 +91,12 @@ impl BackupStores {
                 cleaner: BackupCleaner::default(),
             })
         });
-        Rc::new(Self { buckets: buckets.collect(), prefix: factory.prefix.clone(), repairs: Cell::new(0) })
+        Rc::new(Self {
+            buckets: buckets.collect(),
+            prefix: factory.prefix.clone(),
+            repairs: Cell::new(0),
+            renewal: RenewalTimer::new(RENEWAL_INTERVAL),
+        })
     }
 
     /// Returns the client for the first bucket, which also holds the plans and seeds of restores.
@@ -105,8 +116,12 @@ impl BackupStores {
     }
 
     /// Returns how often a bucket that may lack backups has become usable. A writer polls this number, and backs up
-    /// everything again when it has grown.
+    /// everything again when it has grown. A bucket whose backups are due for renewal counts as lacking them.
     pub(super) fn poll_repairs(&self) -> u64 {
+        if self.renewal.is_due() {
+            self.renewal.restart(RENEWAL_INTERVAL);
+            self.buckets.iter().for_each(|bucket| bucket.is_incomplete.set(true));
+        }
         let at = now().as_duration();
         for bucket in &self.buckets {
             if bucket.handle.is_foreign() {

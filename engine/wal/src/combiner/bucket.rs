@@ -1,18 +1,20 @@
 //! This broker's client for one WAL bucket.
 //!
-//! Each bucket has its own circuit breaker and hedging policies, so a slow or failing bucket does not affect requests
-//! to the others.
+//! Each bucket has its own circuit breaker, pacing and hedging policies, so a slow or failing bucket does not affect
+//! requests to the others.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::BrokerConfig;
+use sakia_config::{BrokerConfig, WalConfig};
+use sakia_io::sync::join::join_all;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Instant, now, timeout};
 use sakia_remote::StoreError;
 use sakia_remote::cost::Purpose;
+use sakia_remote::wal::pack::pacing::{Pace, UploadPacing};
 use sakia_replica::cluster::stores::StoreHandle;
 use sakia_replica::shard::bucket_state::BucketState;
 use sakia_replication::{Admission, CircuitBreaker};
@@ -46,6 +48,7 @@ pub(crate) struct Bucket {
     pub recent_heads: RefCell<RecentHeads>,
     /// The time of the last successful upload or download.
     pub last_used_at: Cell<Option<Instant>>,
+    pub pacing: RefCell<UploadPacing>,
     /// Decides when a slow PUT is sent a second time.
     pub put_hedge: RefCell<HedgePolicy>,
     /// Decides when a slow GET is sent a second time, both for replication and for relayed slices.
@@ -77,11 +80,17 @@ impl Bucket {
             recovery_downloads: Semaphore::new(DOWNLOAD_BYTES_MAX),
             recent_heads: RefCell::new(RecentHeads::new(config.memory.budget_bytes)),
             last_used_at: Cell::new(None),
+            pacing: RefCell::default(),
             put_hedge: RefCell::new(HedgePolicy::new(config.wal.put_hedge_percent)),
             get_hedge: RefCell::new(HedgePolicy::new(config.wal.get_hedge_percent)),
             breaker: RefCell::new(CircuitBreaker::default()),
             shared_state,
         }
+    }
+
+    /// Returns the current size and frequency of requests that suit this bucket.
+    pub fn pace(&self, wal: &WalConfig) -> Pace {
+        self.pacing.borrow().pace(wal.upload_interval, wal.upload_bytes, now().as_duration())
     }
 
     pub fn admit(&self, at: Duration) -> Admission {
@@ -93,27 +102,39 @@ impl Bucket {
         self.breaker.borrow().is_open()
     }
 
-    /// Sends the GET that `get` starts, and hedges it if it is slow. Updates the circuit breaker with the outcome.
+    /// Sends the GETs that `gets` start in parallel, and hedges those that are slow. Returns their bytes in order. For
+    /// the circuit breaker and the latency metric, they count as one request.
     ///
     /// # Errors
     /// The store's error, or [`StoreError::Transient`] if the circuit breaker is open. The caller decides whether to
     /// retry.
-    pub async fn hedged_get(
+    pub async fn hedged_gets(
         &self,
-        get: impl Fn() -> StoreFuture<Bytes>,
+        gets: impl IntoIterator<Item = impl Fn() -> StoreFuture<Bytes>>,
         limit: Duration,
         metrics: &RemoteWalMetrics,
-    ) -> Result<Bytes, StoreError> {
+    ) -> Result<Vec<Bytes>, StoreError> {
         let sent_at = now();
         if let Admission::Rejected { .. } = self.admit(sent_at.as_duration()) {
             return Err(StoreError::Transient { reason: "the bucket's circuit breaker is open".to_owned() });
         }
         // A hedged request would find the same missing or corrupt object.
         let is_final = |error: &StoreError| !matches!(error, StoreError::Transient { .. } | StoreError::Unknown { .. });
-        let timed_out = |_| (HedgeOutcome::Once, Err(StoreError::timeout(limit)));
-        let (sent, result) = timeout(limit, hedged(&self.get_hedge, get, is_final)).await.unwrap_or_else(timed_out);
-        if sent == HedgeOutcome::Twice {
-            metrics.hedged_requests.with(&["get"]).increment();
+        let send = async |get| {
+            let (sent, result) = hedged(&self.get_hedge, get, is_final).await;
+            if sent == HedgeOutcome::Twice {
+                metrics.hedged_requests.with(&["get"]).increment();
+            }
+            result
+        };
+        let result = match timeout(limit, join_all(gets.into_iter().map(&send))).await {
+            Ok(results) => results.into_iter().collect(),
+            Err(_) => Err(StoreError::timeout(limit)),
+        };
+        match &result {
+            Ok(_) => self.pacing.borrow_mut().on_success(),
+            Err(StoreError::Transient { .. }) => self.pacing.borrow_mut().on_throttled(now().as_duration()),
+            Err(_) => {}
         }
         match &result {
             Ok(_) | Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => self.record_success(),

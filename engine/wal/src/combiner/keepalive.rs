@@ -1,11 +1,11 @@
 //! Keeps the connections to a bucket open between occasional uploads and downloads.
 //!
-//! The HTTP client closes a connection that has been idle for `CONNECTION_IDLE_MAX`, shortly before the store would.
-//! The next upload, and the downloads that follow it, would then each pay for two round trips, a few milliseconds of
-//! CPU for the TLS handshake and, on S3 Express, a new session. To avoid that, the broker reads the three-byte label of
-//! a bucket whenever the bucket has been idle for ten seconds.
+//! A store may close a connection that has been idle for five seconds. The next upload, and the downloads that follow
+//! it, would then each pay for two round trips, a few milliseconds of CPU for the TLS handshake and, on S3 Express, a
+//! new session. To avoid that, the broker reads the three-byte label of a bucket whenever the bucket has been idle for
+//! four seconds.
 //!
-//! This adds at most 259,200 GET requests per bucket and month, which cost $0.01 on S3 Express and $0.10 on S3
+//! This adds at most 648,000 GET requests per bucket and month, which cost $0.02 on S3 Express and $0.26 on S3
 //! Standard. A broker that has transferred no WAL object for ten minutes sends none.
 
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use super::bucket::Bucket;
 use super::context::CombinerContext;
 
 /// The idle time after which a keepalive request is sent.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const _: () = assert!(KEEPALIVE_INTERVAL.as_secs() < sakia_remote::limits::CONNECTION_IDLE_MAX.as_secs());
 
 /// How long after the last upload or download the connection is kept open.

@@ -15,14 +15,16 @@ use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::wal::compress;
 use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::object::ObjectId;
-use sakia_remote::wal::pack::FrozenPlan;
+use sakia_remote::wal::pack::{FrozenPlan, Packer};
 use sakia_remote::{FrozenObject, StoreError};
 use sakia_replica::partition::messages::PublishedSlice;
 use sakia_replication::IndexedSlice;
 use sakia_replication::limits::FILL_TIMEOUT_FACTOR;
+use sakia_store::hedge::HedgePolicy;
 use sakia_store::retry::RetryPolicy;
 use sakia_store::upload::{PutError, ResendReason, put_with_retry};
 use tracing::warn;
+use usize_cast::IntoUsize;
 
 use super::bucket::Bucket;
 use super::context::CombinerContext;
@@ -50,9 +52,17 @@ impl ObjectWriter {
         })
     }
 
-    /// Returns the earliest time at which the rate limit allows the next PUT.
-    pub fn next_put_at(&self) -> Duration {
-        self.rate_limiter.borrow().next_at()
+    /// Applies the current config, the speed of `bucket` and the PUT rate limit to a stream's packer.
+    pub fn pace(&self, packer: &mut Packer, bucket: &Bucket) {
+        let wal = self.context.wal_config.borrow();
+        packer.set_batching(wal.upload_interval, bucket.pace(&wal));
+        packer.delay_until(self.rate_limiter.borrow().next_at());
+    }
+
+    /// Returns the number of uploads that could start now.
+    pub fn startable_uploads(&self) -> usize {
+        let available = self.slots.available();
+        if self.rate_limiter.borrow().is_unlimited() { available } else { available.min(1) }
     }
 
     /// Counts a PUT attempt against the rate limit. Objects that are full or cannot wait any longer may exceed it.
@@ -70,10 +80,12 @@ impl ObjectWriter {
     }
 
     /// Counts a retry or a hedged request.
-    pub fn record_resend(&self, reason: ResendReason) {
+    pub fn record_resend(&self, bucket: &Bucket, reason: ResendReason) {
         self.record_attempt(now().as_duration());
-        if reason == ResendReason::Hedged {
-            self.context.metrics.hedged_requests.with(&["put"]).increment();
+        match reason {
+            ResendReason::Hedged => self.context.metrics.hedged_requests.with(&["put"]).increment(),
+            ResendReason::Throttled => bucket.pacing.borrow_mut().on_throttled(now().as_duration()),
+            ResendReason::Retried => {}
         }
     }
 
@@ -105,11 +117,16 @@ impl ObjectWriter {
     ) -> Result<(), PutError> {
         let policy = RetryPolicy { deadline: self.context.config.wal.fallback_after, ..RetryPolicy::default() };
         let sent_at = now();
-        let on_resend = |reason| self.record_resend(reason);
+        let on_resend = |reason| self.record_resend(bucket, reason);
         let result = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend).await;
         let finished_at = now();
         self.release_slot(kind);
         self.record_outcome(bucket, object, result.map(drop))?;
+
+        let record_bytes: usize = object.slices().iter().map(|slice| slice.header.raw_length.into_usize()).sum();
+        let bytes = record_bytes.max(object.reference().object_length.into_usize());
+        let interval = self.context.wal_config.borrow().upload_interval;
+        bucket.pacing.borrow_mut().on_uploaded(bytes, finished_at - sent_at, interval);
 
         let metrics = &self.context.metrics;
         metrics.put_micros.record_time(finished_at - sent_at);
@@ -124,13 +141,14 @@ impl ObjectWriter {
     }
 
     /// Like [`Self::put`], for a fill object. It takes no PUT slot, so that it never delays new records, and it has more
-    /// time. The shards bound the number of these uploads.
+    /// time. It is not hedged, because no producer waits for it. The shards bound the number of these uploads.
     pub async fn put_fill(&self, bucket: &Bucket, object: &FrozenObject) -> Result<(), PutError> {
         let deadline = self.context.config.wal.fallback_after * FILL_TIMEOUT_FACTOR;
         let policy = RetryPolicy { deadline, ..RetryPolicy::default() };
-        let on_resend = |reason| self.record_resend(reason);
+        let on_resend = |reason| self.record_resend(bucket, reason);
         self.record_attempt(now().as_duration());
-        let put = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend);
+        let no_hedging = RefCell::new(HedgePolicy::new(0));
+        let put = put_with_retry(&*bucket.upload_store, object, policy, &no_hedging, on_resend);
         let timed_out = |_| Err(PutError::RetriesExhausted { attempts: 1, last: StoreError::timeout(deadline) });
         self.record_outcome(bucket, object, timeout(deadline, put).await.unwrap_or_else(timed_out).map(drop))
     }

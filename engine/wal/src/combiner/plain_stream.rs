@@ -148,7 +148,6 @@ impl PlainStream {
     }
 
     pub(super) fn reconfigure(&self, wal: &WalConfig) {
-        self.packer.borrow_mut().set_batching(wal.upload_interval, wal.upload_bytes);
         self.adaptive.reconfigure(wal);
     }
 
@@ -210,14 +209,14 @@ impl PlainStream {
         let at = now().as_duration();
         let bucket = self.open.borrow().as_ref()?.bucket.clone();
         let mut packer = self.packer.borrow_mut();
-        packer.delay_until(self.writer.next_put_at());
+        self.writer.pace(&mut packer, &bucket);
         if packer.due(at)? > Duration::ZERO {
             return None;
         }
         if let Admission::Rejected { .. } = bucket.admit(at) {
             return None;
         }
-        let mut plan = packer.freeze(at, self.writer.slots.available())?;
+        let mut plan = packer.freeze(at, self.writer.startable_uploads())?;
         let mut queue = self.relayed.borrow_mut();
         let relayed = queue.pack_into(&mut plan);
         packer.set_relay_backlog(queue.backlog());

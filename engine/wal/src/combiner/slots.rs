@@ -4,9 +4,10 @@
 //! previous one. Neither stream therefore waits for more than one upload of the other, and a stream with slow uploads
 //! keeps at most half of the slots while the other has objects to upload.
 //!
-//! The number of slots follows the backlog: each slot above the base number needs a larger object than the one before.
-//! Under rising load, the size and the number of the objects in flight therefore grow together. A fixed number of slots
-//! would either limit the throughput or pay for many small objects. This module performs no I/O.
+//! The number of slots follows the backlog: each slot above the base number needs a larger object than the one before,
+//! or a full one. Under rising load, the size and the number of the objects in flight therefore grow together, and then
+//! only their number. A fixed number of slots would either limit the throughput or pay for many small objects. This
+//! module performs no I/O.
 
 use std::cell::Cell;
 
@@ -44,8 +45,9 @@ impl PutSlots {
     }
 
     /// Adjusts the number of slots to the bytes that wait for an upload. Uploads in flight are not affected.
-    pub fn set_backlog(&self, bytes: usize) {
-        self.capacity.set((bytes / BACKLOG_BYTES_PER_UPLOAD + 1).clamp(self.base_capacity, self.max_capacity));
+    pub fn set_backlog(&self, bytes: usize, has_full_object: bool) {
+        let wanted = if has_full_object { self.max_capacity } else { bytes / BACKLOG_BYTES_PER_UPLOAD + 1 };
+        self.capacity.set(wanted.clamp(self.base_capacity, self.max_capacity));
     }
 
     pub fn capacity(&self) -> usize {
@@ -117,13 +119,13 @@ mod tests {
     #[test]
     fn slots_follow_the_backlog_within_their_bounds() {
         let slots = PutSlots::new(4, 16);
-        let in_flight = [0, (512 << 10) - 1, 512 << 10, 1 << 20, 100 << 20].map(|backlog| {
-            slots.set_backlog(backlog);
+        let in_flight = [0, (512 << 10) - 1, 512 << 10, (1 << 20) - 1, 1 << 20].map(|backlog| {
+            slots.set_backlog(backlog, backlog >= 1 << 20);
             fill(&slots);
             slots.in_use(StreamKind::Plain) + slots.in_use(StreamKind::Sequenced)
         });
-        assert_eq!(in_flight, [4, 4, 5, 9, 16]);
-        slots.set_backlog(0);
+        assert_eq!(in_flight, [4, 4, 5, 8, 16]);
+        slots.set_backlog(0, false);
         slots.release(StreamKind::Plain);
         assert_eq!(slots.available(), 0, "the uploads above the base number are not replaced");
     }

@@ -66,7 +66,6 @@ impl Uploader {
             self.writer.rate_limiter.replace(PutRateLimiter::new(wal.put_limit));
         }
         self.plain.reconfigure(wal);
-        self.sequenced.reconfigure(wal);
     }
 
     /// Closes the streams of the previous registration, whose leaderships have ended, and opens new streams as soon as
@@ -114,11 +113,18 @@ impl Uploader {
         };
         let slots = &self.writer.slots;
         loop {
-            slots.set_backlog(self.plain.packer().queued_bytes().max(self.sequenced.packer().queued_bytes()));
+            self.adjust_slots();
             if slots.available() == 0 || !slots.priority_order().into_iter().any(start_upload) {
                 return;
             }
         }
+    }
+
+    fn adjust_slots(&self) {
+        let plain = self.plain.packer();
+        let sequenced = self.sequenced.packer();
+        let backlog = plain.queued_bytes().max(sequenced.queued_bytes());
+        self.writer.slots.set_backlog(backlog, plain.has_full_object() || sequenced.has_full_object());
     }
 
     /// Returns the time until [`Self::poll`] must be called even if no message or notification arrives.

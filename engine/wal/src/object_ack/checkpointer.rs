@@ -2,6 +2,7 @@
 //!
 //! A new leader reads every object that was written after the latest checkpoint, and one without a log also downloads
 //! their records before it serves. Checkpoints therefore follow the traffic: a busy broker writes them more often.
+//! An idle broker renews its latest checkpoint, because recovery takes a stream without one for lost (R16).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,15 +12,18 @@ use std::time::Duration;
 use sakia_io::sync::join::join_all;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
-use sakia_io::{Instant, OneshotSender, blocking, now, sleep, timeout};
+use sakia_io::{Instant, OneshotSender, TaskPriority, blocking, now, sleep, spawn, timeout};
 use sakia_remote::limits::OBJECT_BYTES_MAX;
+use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::wal::object_ack::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::renewal::{RENEWAL_INTERVAL, RenewalTimer};
+use tracing::debug;
 
 use super::stream::{SequencedStream, StreamLocation, merge_log_states};
 use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
-use crate::gc::WalGc;
+use crate::gc::{GcError, WalGc};
 use crate::messages::{CheckpointLogStates, RemoteWalMessage};
 
 /// The longest time between two checkpoints of a stream that is being written.
@@ -45,12 +49,19 @@ pub(crate) struct Checkpointer {
     has_waiters: Notify,
     /// The checkpoints to delete, oldest first, with the times at which they were superseded.
     superseded: RefCell<VecDeque<(Instant, Rc<Bucket>, ObjectKey)>>,
+    renewal: RenewalTimer,
 }
 
 impl Checkpointer {
     pub fn new(context: Rc<CombinerContext>, stream: Rc<SequencedStream>) -> Rc<Self> {
-        let waiters = RefCell::default();
-        Rc::new(Self { context, stream, waiters, has_waiters: Notify::default(), superseded: RefCell::default() })
+        Rc::new(Self {
+            context,
+            stream,
+            waiters: RefCell::default(),
+            has_waiters: Notify::default(),
+            superseded: RefCell::default(),
+            renewal: RenewalTimer::new(RENEWAL_INTERVAL),
+        })
     }
 
     /// Responds once a checkpoint covers all objects that have been published, or has failed.
@@ -63,6 +74,7 @@ impl Checkpointer {
 
     pub async fn run(self: Rc<Self>, gc: Rc<WalGc>) {
         let interval = checkpoint_interval(&self.context);
+        let _renewals = spawn(TaskPriority::Background, self.clone().run_renewal_loop());
         let mut has_failed = false;
         loop {
             let is_due = async {
@@ -99,8 +111,26 @@ impl Checkpointer {
         let length = bytes.len();
         checkpoint.location.put_checkpoint(checkpoint.covers, bytes).await?;
         self.stream.mark_checkpointed(&checkpoint, length);
+        self.renewal.restart(RENEWAL_INTERVAL);
         self.superseded.borrow_mut().push_back((now(), bucket.clone(), space.checkpoint(*id, checkpoint.previous)));
         Ok(())
+    }
+
+    /// Keeps a lifecycle rule from expiring the latest checkpoint. This is a separate task, so that it never delays a
+    /// checkpoint that a takeover is waiting for.
+    async fn run_renewal_loop(self: Rc<Self>) {
+        loop {
+            sleep(CHECKPOINT_INTERVAL_MAX).await;
+            if self.renewal.is_due()
+                && let Some(location) = self.stream.checkpointed_location()
+                && location.bucket.handle.is_owned()
+            {
+                self.renewal.restart(RENEWAL_INTERVAL);
+                if let Err(error) = renew_checkpoint(&location).await {
+                    debug!(stream = location.prefix(), %error, "failed to renew a WAL checkpoint; retrying later");
+                }
+            }
+        }
     }
 
     /// Returns `None` if a shard does not respond, because the broker is shutting down.
@@ -121,4 +151,13 @@ impl Checkpointer {
             let _ = bucket.gc_store.delete(vec![key]).await;
         }
     }
+}
+
+/// Replaces the latest checkpoint of a stream with the same contents. They are read from the bucket, because a bucket
+/// that has lost the stream must not get a checkpoint that makes its objects look collected.
+async fn renew_checkpoint(location: &StreamLocation) -> Result<(), GcError> {
+    let Some((covers, checkpoint)) = location.find_latest_checkpoint().await? else { return Ok(()) };
+    let key = location.space.checkpoint(location.id, covers);
+    let bytes = blocking(move || encode(&checkpoint)).await;
+    Ok(location.bucket.gc_store.put(Put { key, parts: vec![bytes], create_only: CreateOnly::No }).await?)
 }

@@ -515,7 +515,7 @@ impl StreamLocation {
     ///
     /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been
     /// deleted.
-    async fn find_latest_checkpoint(&self) -> Result<Option<(u64, Checkpoint)>, WalReadError> {
+    pub(super) async fn find_latest_checkpoint(&self) -> Result<Option<(u64, Checkpoint)>, WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
         let mut checkpoints = Vec::new();
         let mut pages = Pages::new(&*self.bucket.recovery_store, &prefix);

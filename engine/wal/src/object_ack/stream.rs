@@ -21,7 +21,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::WalConfig;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
@@ -259,10 +258,6 @@ impl SequencedStream {
         self.packer.borrow()
     }
 
-    pub fn reconfigure(&self, wal: &WalConfig) {
-        self.packer.borrow_mut().set_batching(wal.upload_interval, wal.upload_bytes);
-    }
-
     /// Begins a WAL epoch. The response is the position at or after which all of the epoch's objects will be written.
     /// It is delayed until the stream is open and has a checkpoint.
     pub fn begin_wal_epoch(
@@ -349,7 +344,7 @@ impl SequencedStream {
         let retry = self.retry_queue.borrow_mut().pop_front();
         if let Some(upload) = retry {
             self.writer.slots.acquire(StreamKind::Sequenced);
-            self.writer.record_resend(ResendReason::Retried);
+            self.writer.record_resend(&upload.location.bucket, ResendReason::Retried);
             spawn(TaskPriority::Foreground, self.clone().upload(upload)).detach();
             return true;
         }
@@ -371,8 +366,8 @@ impl SequencedStream {
         let mut open = self.open.borrow_mut();
         let open = open.as_mut()?;
         let mut packer = self.packer.borrow_mut();
-        packer.delay_until(self.writer.next_put_at());
-        let plan = packer.freeze(at, self.remaining_window(open))?;
+        self.writer.pace(&mut packer, &open.location.bucket);
+        let plan = packer.freeze(at, self.remaining_window(open).min(self.writer.startable_uploads()))?;
         self.writer.record_attempt(at);
         let identity = self.writer.new_identity(&open.location.bucket, open.location.id, SEQUENCED_BASE + open.next);
         open.next += 1;
@@ -494,6 +489,12 @@ impl SequencedStream {
             previous: open.checkpointed,
             covered_bytes: open.uncheckpointed_bytes,
         })
+    }
+
+    /// Returns the open stream, if it has a checkpoint.
+    pub fn checkpointed_location(&self) -> Option<StreamLocation> {
+        let open = self.open.borrow();
+        open.as_ref().filter(|open| open.first_checkpoint == FirstCheckpoint::Durable).map(|open| open.location.clone())
     }
 
     /// Applies the reports of all shards, and returns the log states for the next checkpoint.

@@ -12,7 +12,7 @@ use sakia_io::sync::join::join_all;
 use sakia_io::{Backoff, Instant, blocking, now, sleep, timeout, with_jitter};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::key::ObjectLocation;
-use sakia_remote::limits::{HEAD_BYTES, STORE_IN_FLIGHT_MAX};
+use sakia_remote::limits::HEAD_BYTES;
 use sakia_remote::wal::get::check_slice;
 use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use sakia_remote::wal::scan::LocatedSlice;
@@ -42,7 +42,7 @@ const _: () = assert!(RETRY_BACKOFF_MAX.as_secs() < READ_TIMEOUT.as_secs());
 pub(crate) const CONCURRENT_HEAD_READS: usize = 16;
 
 /// The number of objects that are read concurrently while leaders wait for them.
-pub(crate) const CONCURRENT_OBJECT_READS: usize = STORE_IN_FLIGHT_MAX;
+pub(crate) const CONCURRENT_OBJECT_READS: usize = 64;
 
 /// The most bytes that are being downloaded from one bucket. Further GETs wait, because on a slow link they would all
 /// time out together.

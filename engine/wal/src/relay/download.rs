@@ -144,6 +144,6 @@ impl RelayDownloader {
         let key = context.space().ok_or_else(unregistered)?.wal_object(range.stream, range.sequence);
         let bytes = u64::from_usize(range.start)..u64::from_usize(range.end);
         let get = || bucket.relay_store.get(&key, bytes.clone());
-        bucket.hedged_get(get, context.config.wal.fallback_after, &context.metrics).await
+        Ok(bucket.hedged_gets([get], context.config.wal.fallback_after, &context.metrics).await?.remove(0))
     }
 }

@@ -96,7 +96,7 @@ impl Candidate {
         let details = self.newest.as_ref().map_or("no readable backup".to_owned(), |(backup, time_ms)| {
             let topics = backup.image.topics().filter(|topic| !is_internal(&topic.name)).count();
             let minutes = (wall_clock_ms() - time_ms).max(0) / 60_000;
-            format!("{topics} topics, {} brokers, last changed {minutes} min ago", backup.image.brokers.len())
+            format!("{topics} topics, {} brokers, backed up {minutes} min ago", backup.image.brokers.len())
         });
         format!("  --cluster-id={} --incarnation={}  ({details})", self.cluster_id, self.incarnation)
     }

@@ -1,7 +1,6 @@
 use std::collections::BTreeMap;
 
 use sakia_protocol::ids::BrokerId;
-use usize_cast::IntoUsize;
 
 use super::*;
 use crate::testing::{followed_by, joined, key, object, range};
@@ -21,7 +20,7 @@ fn sample() -> FrozenObject {
 
 fn referenced(object: &FrozenObject, broker: i32) -> ReferencedObject {
     let get_end = object.get_end(BrokerId::new(broker)).expect("the broker follows a partition in the object");
-    ReferencedObject { object: object.reference(), get_end, excluded: Vec::new() }
+    ReferencedObject { get_end, ..ReferencedObject::whole(object.reference()) }
 }
 
 fn fetched(object: &FrozenObject, referenced: &ReferencedObject) -> Bytes {
@@ -60,7 +59,8 @@ fn skips_excluded_and_unneeded_slices() {
     let from = |offset, epoch| FollowerPosition { from: Offset::new(offset), epoch: LeaderEpoch::new(epoch) };
     let wanted = BTreeMap::from([(key(1, 0), from(12, 4)), (key(2, 1), from(6, 4)), (key(3, 0), from(0, 3))]);
     let wanted = |key: &TopicIdPartition| wanted.get(key).copied();
-    let slices = select_slices(&referenced, &bytes, wanted).and_then(SelectedSlices::open).expect("valid");
+    let downloaded = DownloadedRanges(vec![(0, bytes.clone())]);
+    let slices = select_slices(&referenced, &downloaded, wanted).and_then(SelectedSlices::open).expect("valid");
     assert_eq!(slices.len(), 1, "one slice is below the log end offset and one has a newer epoch");
     assert_eq!(slices[0].header.key, key(1, 0));
     referenced.excluded = vec![0, 2];
@@ -80,16 +80,46 @@ fn detects_every_corrupt_byte() {
 }
 
 #[test]
-fn rejects_response_with_wrong_length() {
+fn rejects_response_that_is_too_short() {
     let object = sample();
     let referenced = referenced(&object, 2);
     for length in [0, 10, 31, 32, 33, referenced.get_end.into_usize() - 1] {
         let bytes = joined(&object).slice(..length);
-        let short = Err(GetError::Length { received: length, requested: referenced.get_end });
-        assert_eq!(open_object(&referenced, &bytes), short);
+        assert_eq!(open_object(&referenced, &bytes), Err(GetError::Incomplete));
     }
-    let whole = joined(&object);
-    assert!(matches!(open_object(&referenced, &whole), Err(GetError::Length { .. })));
+}
+
+#[test]
+fn every_plan_yields_the_referenced_slices() {
+    let object = sample();
+    let stored = joined(&object);
+    let all = open_object(&ReferencedObject::whole(object.reference()), &stored).expect("valid");
+    let get_start = u32::try_from(all[1].header.start).expect("the object is small");
+    let referenced = ReferencedObject { get_start, ..referenced(&object, 3) };
+    for full_bytes in 1..1000 {
+        let ranges = DownloadPlan::new(&referenced, full_bytes).ranges(full_bytes);
+        let get = |range: &Range<u64>| (range.start, stored.slice(range.start.into_usize()..range.end.into_usize()));
+        let downloaded = DownloadedRanges(ranges.iter().map(get).collect());
+        let slices = select(&referenced, &downloaded, |_| true).and_then(SelectedSlices::open).expect("valid");
+        let is_first_skipped = all[0].bytes.len() > full_bytes / 2;
+        assert_eq!(slices, all[usize::from(is_first_skipped)..], "{ranges:?}");
+    }
+}
+
+#[test]
+fn only_large_objects_and_long_gaps_need_more_than_one_get() {
+    const MIB: u32 = 1 << 20;
+    let object = ObjectReference { object_length: 100 * MIB, ..sample().reference() };
+    let ranges = |get_start: u32, get_end| {
+        let get_start = get_start.max(object.head_length());
+        let referenced = ReferencedObject { get_start, get_end, ..ReferencedObject::whole(object) };
+        let ranges = DownloadPlan::new(&referenced, 1 << 20).ranges(1 << 20);
+        ranges.into_iter().map(|range| (range.start >> 20, range.end >> 20)).collect::<Vec<_>>()
+    };
+    assert_eq!(ranges(MIB / 2, 3 * MIB - 1), [(0, 2)]);
+    assert_eq!(ranges(0, 8 * MIB), [(0, 2), (2, 4), (4, 6), (6, 8)]);
+    assert_eq!(ranges(4 * MIB, 8 * MIB), [(0, 0), (4, 6), (6, 8)]);
+    assert_eq!(ranges(0, 100 * MIB).len(), RANGES_PER_OBJECT_MAX);
 }
 
 /// The substituted object has valid checksums, so only the comparison with the reference can detect it.
@@ -114,5 +144,6 @@ fn rejects_batches_from_another_leader_epoch() {
     let head = read_head(&bytes).expect("valid");
     let mut header = head.slices().next().expect("a slice");
     header.leader_epoch = LeaderEpoch::new(9);
-    assert!(matches!(extract_slice(0, header, &bytes), Err(GetError::Batches { index: 0, .. })));
+    let stored = bytes.slice(header.start.into_usize()..header.end.into_usize());
+    assert!(matches!(check_slice(0, header, stored), Err(GetError::Batches { index: 0, .. })));
 }

@@ -80,6 +80,28 @@ fn object_grows_to_size_limit_while_no_put_slot_is_free() {
 }
 
 #[test]
+fn backlog_is_divided_into_full_objects_among_the_free_slots() {
+    for (slots, expected) in [(1, &[3000, 1500][..]), (2, &[2250, 2250]), (9, &[1000, 1000, 1250, 1250])] {
+        let mut packer = packer();
+        (0..18).for_each(|offset| offer(&mut packer, sized(0, offset, 250), Duration::ZERO));
+        let free_slots = (1..=slots).rev().chain([1]);
+        let sizes = free_slots.filter_map(|free| packer.freeze(Duration::ZERO, free)).map(|plan| plan.bytes);
+        assert_eq!(sizes.collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn slowdown_delays_only_objects_that_are_not_full_and_only_up_to_the_limit() {
+    let mut packer = packer();
+    offer(&mut packer, sized(0, 0, 1500), Duration::ZERO);
+    let mut due = |full_bytes, extra_wait| {
+        packer.set_batching(10 * MS, Pace { full_bytes, extra_wait });
+        packer.due(Duration::ZERO).expect("a range is queued")
+    };
+    assert_eq!([due(1500, 30 * MS), due(2000, 30 * MS), due(2000, 310 * MS)], [Duration::ZERO, 31 * MS, 100 * MS]);
+}
+
+#[test]
 fn oversized_range_becomes_its_own_object() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 100), Duration::ZERO);
@@ -222,7 +244,7 @@ fn delayed_object_grows_until_full_or_max_delay() {
     assert_eq!(packer.due(10 * MS), Some(100 * MS));
     assert!(packer.freeze(109 * MS, 4).is_none());
     offer(&mut packer, sized(0, 2, 1000), 10 * MS);
-    assert_eq!(packer.freeze(10 * MS, 4).expect("a full object is not delayed").bytes, 3000);
+    assert_eq!(packer.freeze(10 * MS, 1).expect("a full object is not delayed").bytes, 3000);
     packer.delay_until(Duration::ZERO);
     offer(&mut packer, sized(0, 3, 500), 20 * MS);
     assert_eq!(packer.due(20 * MS), Some(MS));

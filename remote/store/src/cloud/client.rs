@@ -15,14 +15,21 @@ use futures_core::Stream;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, GetRange, ObjectStore, PutMode, PutOptions};
+use sakia_io::sync::join::join_all;
+use sakia_remote::bucket_settings::BucketSettings;
 use sakia_remote::cost::{StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::LIST_KEYS_MAX;
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
 
+use super::gcs_settings::GcsSettingsReader;
 use super::http::Attempt;
 use super::page_tokens::PageTokenCache;
 use crate::threads::Client;
+
+/// The number of keys per stream of deletions, which is the size of a batch on Azure. On GCS, one stream deletes only
+/// ten keys at a time, which is slower than a busy broker uploads, so several streams run at once.
+const DELETE_STREAM_KEYS: usize = 256;
 
 /// How a store resumes a listing.
 #[derive(Clone)]
@@ -37,6 +44,7 @@ pub(super) enum Pagination {
 pub(super) struct CloudClient<S> {
     store: Arc<S>,
     pagination: Pagination,
+    gcs_settings: Option<Arc<GcsSettingsReader>>,
     metrics: StoreMetrics,
 }
 
@@ -45,7 +53,11 @@ type Page = (Vec<ListedObject>, Option<String>);
 
 impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
     pub(super) fn new(store: S, pagination: Pagination, metrics: StoreMetrics) -> Self {
-        Self { store: Arc::new(store), pagination, metrics }
+        Self { store: Arc::new(store), pagination, gcs_settings: None, metrics }
+    }
+
+    pub(super) fn with_gcs_settings(self, reader: GcsSettingsReader) -> Self {
+        Self { gcs_settings: Some(Arc::new(reader)), ..self }
     }
 
     async fn attempt<T>(
@@ -93,7 +105,19 @@ impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
 
 impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
     fn with_metrics(&self, metrics: StoreMetrics) -> Self {
-        Self { store: Arc::clone(&self.store), pagination: self.pagination.clone(), metrics }
+        Self {
+            store: Arc::clone(&self.store),
+            pagination: self.pagination.clone(),
+            gcs_settings: self.gcs_settings.clone(),
+            metrics,
+        }
+    }
+
+    async fn settings(&self) -> Result<BucketSettings, StoreError> {
+        match &self.gcs_settings {
+            Some(reader) => reader.read(&self.metrics).await,
+            None => Ok(BucketSettings::default()),
+        }
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
@@ -113,7 +137,7 @@ impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
 
     async fn delete(&self, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
         let paths = keys.iter().map(path_of).collect::<Result<Vec<_>, _>>()?;
-        let deleted = async {
+        let delete = |paths: Vec<Path>| async move {
             let mut outcomes = self.store.delete_stream(Box::pin(PathStream(paths.into_iter())));
             let mut failure = None;
             while let Some(outcome) = poll_fn(|context| outcomes.as_mut().poll_next(context)).await {
@@ -124,7 +148,8 @@ impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
             }
             failure.map_or(Ok(()), Err)
         };
-        self.attempt(Verb::Delete, deleted).await
+        let deletions: Vec<_> = paths.chunks(DELETE_STREAM_KEYS).map(<[Path]>::to_vec).map(delete).collect();
+        self.attempt(Verb::Delete, async { join_all(deletions).await.into_iter().collect() }).await
     }
 
     async fn list(&self, prefix: String, after: Option<ObjectKey>) -> Result<Listing, StoreError> {

@@ -30,7 +30,7 @@ use usize_cast::FromUsize;
 use super::CloudConfig;
 use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range, xml_element};
 use crate::credentials::Rejections;
-use crate::https::{self, HttpsClient};
+use crate::https::{self, HttpsClient, TrustStore};
 
 tokio::task_local! {
     /// The attempt on whose behalf the current task sends HTTP requests.
@@ -109,7 +109,7 @@ impl Connector {
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(CountingHttpClient {
-            client: https::client(self.attempt_timeout),
+            client: https::client(self.attempt_timeout, TrustStore::system()),
             attempt_timeout: self.attempt_timeout,
             rejections: Arc::clone(&self.rejections),
         }))

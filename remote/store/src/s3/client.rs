@@ -21,16 +21,18 @@ use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use aws_sdk_s3::operation::list_objects_v2::builders::ListObjectsV2FluentBuilder;
 use aws_sdk_s3::types::{Delete, ObjectIdentifier};
 use bytes::Bytes;
+use sakia_remote::bucket_settings::BucketSettings;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::CONCURRENT_DELETES_MAX;
 use sakia_remote::request::{ListedObject, Listing, More, Put, StoreError};
-use sakia_remote::url::Addressing;
 use tokio::task::JoinSet;
 
 use super::credentials::CachingProvider;
 use super::directory::{Child, ChildPage, Walk};
 use super::encryption::RequiredEncryption;
+use super::location::BucketLocation;
+use super::settings::ObservedSettings;
 use super::signer::{RequestSigner, SessionProvider};
 use super::transfer::TransferClient;
 use super::{S3Config, S3Credentials, http};
@@ -56,22 +58,26 @@ pub(super) struct S3Client {
 impl S3Client {
     pub(super) fn new(
         config: &S3Config,
+        location: &BucketLocation,
         encryption: RequiredEncryption,
         provider: CachingProvider,
+        settings: ObservedSettings,
         metrics: StoreMetrics,
     ) -> Self {
-        let http = https::client(config.attempt_timeout);
+        let http = https::client(config.attempt_timeout, Arc::clone(&location.trust));
         let mut builder = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
-            .region(Region::new(config.url.region.clone()))
-            .force_path_style(config.url.addressing == Addressing::Path)
+            .region(Region::new(location.region.clone()))
+            .force_path_style(location.is_path_style)
+            .use_fips(location.uses_fips)
+            .use_dual_stack(location.uses_dual_stack)
             .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             // `http::send` decides which connections to close.
             .retry_config(RetryConfig::disabled().with_reconnect_mode(ReconnectMode::ReuseAllConnections))
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
             .http_client(http::sdk_client(http.clone()));
-        if let Some(endpoint) = &config.url.endpoint {
+        if let Some(endpoint) = &location.endpoint {
             builder = builder.endpoint_url(endpoint);
         }
         let credentials = match config.credentials.clone() {
@@ -84,11 +90,11 @@ impl S3Client {
         builder = builder.identity_cache(IdentityCache::no_cache()).credentials_provider(credentials.clone());
         let signer = Arc::new_cyclic(|signer| {
             let sdk_config = builder.express_credentials_provider(SessionProvider(signer.clone())).build();
-            RequestSigner::new(config.url.clone(), aws_sdk_s3::Client::from_conf(sdk_config), credentials, provider)
+            RequestSigner::new(location.clone(), aws_sdk_s3::Client::from_conf(sdk_config), credentials, provider)
         });
         Self {
             client: signer.sdk.clone(),
-            transfers: Arc::new(TransferClient::new(config, http, signer, encryption)),
+            transfers: Arc::new(TransferClient::new(config, http, signer, encryption, settings)),
             bucket: config.url.bucket.clone(),
             deletes_individually: Arc::default(),
             walks: config.url.is_directory_bucket().then(Arc::default),
@@ -109,6 +115,10 @@ impl Client for S3Client {
 
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         self.transfers.get(&key, range, &self.metrics).await
+    }
+
+    async fn settings(&self) -> Result<BucketSettings, StoreError> {
+        Ok(self.transfers.settings.get())
     }
 
     async fn delete(&self, keys: Vec<ObjectKey>) -> Result<(), StoreError> {

@@ -12,9 +12,9 @@ use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::future;
 use aws_sdk_s3::config::{ProvideCredentials, Region, SharedHttpClient};
-use sakia_remote::url::S3Url;
 
 use super::http;
+use super::location::BucketLocation;
 use crate::classify::error_chain;
 use crate::credentials::{CredentialCache, CredentialSource, LOAD_TIMEOUT, Rejections, SourceError};
 use crate::https;
@@ -27,11 +27,11 @@ pub(super) struct CachingProvider {
 }
 
 impl CachingProvider {
-    pub(super) fn new(url: &S3Url) -> Self {
-        let http = http::sdk_client(https::client(LOAD_TIMEOUT));
-        let chain = DefaultChain { region: Region::new(url.region.clone()), http };
+    pub(super) fn new(location: &BucketLocation) -> Self {
+        let http = http::sdk_client(https::client(LOAD_TIMEOUT, Arc::clone(&location.trust)));
+        let chain = DefaultChain { location: location.clone(), http };
         let rejections = Arc::<Rejections>::default();
-        Self { cache: Arc::new(CredentialCache::new(&url.bucket, chain, Arc::clone(&rejections))), rejections }
+        Self { cache: Arc::new(CredentialCache::new(&location.bucket, chain, Arc::clone(&rejections))), rejections }
     }
 
     /// Reloads the credentials if an error code may mean that they are invalid. This includes `AccessDenied`, which is
@@ -55,7 +55,7 @@ impl ProvideCredentials for CachingProvider {
 }
 
 struct DefaultChain {
-    region: Region,
+    location: BucketLocation,
     http: SharedHttpClient,
 }
 
@@ -63,9 +63,13 @@ impl CredentialSource for DefaultChain {
     type Credentials = Credentials;
 
     async fn load(&mut self, _was_rejected: bool) -> Result<(Credentials, Option<SystemTime>), SourceError> {
-        let config =
-            ProviderConfig::without_region().with_region(Some(self.region.clone())).with_http_client(self.http.clone());
-        let chain = DefaultCredentialsChain::builder().region(self.region.clone()).configure(config).build().await;
+        let region = Region::new(self.location.region.clone());
+        let config = ProviderConfig::without_region()
+            .with_region(Some(region.clone()))
+            .with_use_fips(Some(self.location.uses_fips))
+            .with_use_dual_stack(Some(self.location.uses_dual_stack))
+            .with_http_client(self.http.clone());
+        let chain = DefaultCredentialsChain::builder().region(region).configure(config).build().await;
         let credentials = chain.provide_credentials().await.map_err(|error| no_credentials_message(&error))?;
         let expiry = credentials.expiry();
         Ok((credentials, expiry))

@@ -28,13 +28,13 @@ use hyper::{Method, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::StoreError;
-use sakia_remote::url::{Addressing, S3Url};
 use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::credentials::CachingProvider;
 use super::http::status_of;
+use super::location::BucketLocation;
 use crate::classify::{HttpFailure, classify, error_chain};
 
 /// The characters of a key that are escaped in its URL.
@@ -59,7 +59,7 @@ pub(super) type Headers = Vec<(&'static str, String)>;
 
 /// The signer of one store thread.
 pub(super) struct RequestSigner {
-    url: S3Url,
+    location: BucketLocation,
     pub(super) sdk: aws_sdk_s3::Client,
     credentials: SharedCredentialsProvider,
     provider: CachingProvider,
@@ -99,13 +99,13 @@ struct BucketEndpoint {
 
 impl RequestSigner {
     pub(super) fn new(
-        url: S3Url,
+        location: BucketLocation,
         sdk: aws_sdk_s3::Client,
         credentials: SharedCredentialsProvider,
         provider: CachingProvider,
     ) -> Self {
         Self {
-            url,
+            location,
             sdk,
             credentials,
             provider,
@@ -128,7 +128,7 @@ impl RequestSigner {
         headers: &Headers,
         payload: SignableBody<'_>,
     ) -> Result<Request<()>, StoreError> {
-        let endpoint = self.endpoint.get_or_try_init(|| Box::pin(BucketEndpoint::resolve(&self.url))).await?;
+        let endpoint = self.endpoint.get_or_try_init(|| Box::pin(BucketEndpoint::resolve(&self.location))).await?;
         let credentials = if endpoint.needs_session {
             self.session().await?
         } else {
@@ -232,7 +232,7 @@ impl RequestSigner {
     }
 
     async fn create_session(&self) -> Result<Credentials, StoreError> {
-        let request = self.sdk.create_session().bucket(&self.url.bucket);
+        let request = self.sdk.create_session().bucket(&self.location.bucket);
         // Boxing keeps the large future of the SDK out of the state of every request.
         let output = Box::pin(request.send()).await.map_err(|error| self.classify_sdk_error(&error))?;
         let created = output.credentials.and_then(|credentials| Credentials::try_from(credentials).ok());
@@ -246,12 +246,14 @@ impl RequestSigner {
 }
 
 impl BucketEndpoint {
-    async fn resolve(url: &S3Url) -> Result<Self, StoreError> {
+    async fn resolve(location: &BucketLocation) -> Result<Self, StoreError> {
         let params = Params::builder()
-            .bucket(&url.bucket)
-            .region(&url.region)
-            .set_endpoint(url.endpoint.clone())
-            .force_path_style(url.addressing == Addressing::Path)
+            .bucket(&location.bucket)
+            .region(&location.region)
+            .set_endpoint(location.endpoint.clone())
+            .force_path_style(location.is_path_style)
+            .use_fips(location.uses_fips)
+            .use_dual_stack(location.uses_dual_stack)
             .build()
             .map_err(invalid_request)?;
         let resolver = DefaultResolver::new();
@@ -262,7 +264,7 @@ impl BucketEndpoint {
         Ok(Self {
             url: endpoint.url().trim_end_matches('/').to_owned(),
             signing_name: property("signingName").unwrap_or("s3").to_owned(),
-            signing_region: property("signingRegion").unwrap_or(&url.region).to_owned(),
+            signing_region: property("signingRegion").unwrap_or(&location.region).to_owned(),
             needs_session: scheme.name() == "sigv4-s3express",
         })
     }
@@ -278,13 +280,15 @@ mod tests {
     use sakia_remote::url::StorageUrl;
 
     use super::*;
+    use crate::s3::location::AwsSettings;
 
     #[test]
     fn endpoint_and_scope_follow_the_kind_of_bucket() {
         let resolve = |url| {
             let Ok(StorageUrl::S3(url)) = StorageUrl::parse(url) else { panic!("{url}") };
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let endpoint = runtime.block_on(BucketEndpoint::resolve(&url)).unwrap();
+            let location = BucketLocation::new(&url, AwsSettings::default()).unwrap();
+            let endpoint = runtime.block_on(BucketEndpoint::resolve(&location)).unwrap();
             format!("{} {}/{} {}", endpoint.url, endpoint.signing_region, endpoint.signing_name, endpoint.needs_session)
         };
         let cases = [
@@ -297,7 +301,7 @@ mod tests {
                 "https://wal--use1-az4--x-s3.s3express-use1-az4.us-east-1.amazonaws.com us-east-1/s3express true",
             ),
             (
-                "s3://wal--use1-az4--x-s3/p?path-style=true",
+                "s3://wal--use1-az4--x-s3/p?region=us-east-1&path-style=true",
                 "https://wal--use1-az4--x-s3.s3express-use1-az4.us-east-1.amazonaws.com us-east-1/s3express true",
             ),
         ];

@@ -25,6 +25,7 @@ use usize_cast::{FromUsize, IntoUsize};
 
 use super::body::shared_body;
 use super::encryption::RequiredEncryption;
+use super::settings::ObservedSettings;
 use super::signer::RequestSigner;
 use super::{S3Config, http};
 use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range, xml_element};
@@ -38,6 +39,7 @@ pub(super) struct TransferClient {
     http: HttpsClient<SdkBody>,
     pub(super) signer: Arc<RequestSigner>,
     encryption: RequiredEncryption,
+    pub(super) settings: ObservedSettings,
     sends_checksum: bool,
     signs_payload: bool,
     attempt_timeout: Duration,
@@ -49,11 +51,13 @@ impl TransferClient {
         http: HttpsClient<SdkBody>,
         signer: Arc<RequestSigner>,
         encryption: RequiredEncryption,
+        settings: ObservedSettings,
     ) -> Self {
         Self {
             http,
             signer,
             encryption,
+            settings,
             sends_checksum: config.url.sends_checksum,
             signs_payload: config.url.signs_payload,
             attempt_timeout: config.attempt_timeout,
@@ -85,6 +89,7 @@ impl TransferClient {
         if !head.status.is_success() || message.contains("<Error") {
             return Err(self.classify(head.status, &message));
         }
+        self.settings.observe(&head.headers);
         self.encryption.verify(header(&head.headers, "x-amz-server-side-encryption"))
     }
 

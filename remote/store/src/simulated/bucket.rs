@@ -12,13 +12,17 @@ use bytes::{Bytes, BytesMut};
 use sakia_io::Instant;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{CONNECTION_IDLE_MAX, LIST_KEYS_MAX};
+use sakia_remote::profile::{RequestGate, RoutineError, StoreProfile};
 use sakia_remote::request::{CreateOnly, More, Put};
 use usize_cast::IntoUsize;
 
-use super::{Availability, Faults, Latency, ListedObject, Listing, RequestCounts, StoreError, Verb};
+use super::{Availability, Faults, ListedObject, Listing, RequestCounts, StoreError, Verb};
 
 /// The extra latency of a stalled attempt.
 const STALL: Duration = Duration::from_secs(1);
+
+/// The TCP and TLS handshakes with a real store.
+const HANDSHAKES: Duration = Duration::from_millis(3);
 
 pub(super) struct Object {
     pub(super) bytes: Bytes,
@@ -50,8 +54,21 @@ pub(super) struct State {
     pub(super) objects: BTreeMap<ObjectKey, Object>,
     pub(super) clients: BTreeMap<Arc<str>, Client>,
     pub(super) faults: Faults,
-    pub(super) latency: Latency,
-    random: u64,
+    profile: StoreProfile,
+    gate: RequestGate,
+    random: SplitMix64,
+}
+
+struct SplitMix64(u64);
+
+impl SplitMix64 {
+    fn draw(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
 }
 
 pub(super) struct BucketResponse<T> {
@@ -67,29 +84,29 @@ fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
 }
 
 impl State {
-    pub(super) fn new(seed: u64, latency: Latency) -> Self {
-        Self { objects: BTreeMap::new(), clients: BTreeMap::new(), faults: Faults::default(), latency, random: seed }
-    }
-
-    /// Returns the next random value, using SplitMix64.
-    fn draw(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+    pub(super) fn new(seed: u64, profile: StoreProfile) -> Self {
+        Self {
+            objects: BTreeMap::new(),
+            clients: BTreeMap::new(),
+            faults: Faults::default(),
+            gate: RequestGate::new(&profile),
+            profile,
+            random: SplitMix64(seed),
+        }
     }
 
     fn hits(&mut self, per_mille: u32) -> bool {
-        per_mille > 0 && self.draw() % 1000 < u64::from(per_mille)
+        per_mille > 0 && self.random.draw() % 1000 < u64::from(per_mille)
     }
 
-    pub(super) fn draw_latency(&mut self, verb: Verb) -> Duration {
-        let base = if verb == Verb::Put { self.latency.put } else { self.latency.get };
-        // Scale the base latency by a factor between 0.8 and 1.6, expressed in thousandths.
-        let thousandths = u32::try_from(800 + self.draw() % 801).expect("below 1601");
+    pub(super) fn draw_latency(&mut self, verb: Verb, bytes: u64) -> Duration {
+        let mut latency = self.profile.draw_latency(verb, bytes, || self.random.draw());
+        if self.profile.faults.is_none() {
+            let thousandths = u32::try_from(800 + self.random.draw() % 801).expect("below 1601");
+            latency = latency * thousandths / 1000;
+        }
         let stall = if self.hits(self.faults.stalls_per_mille) { STALL } else { Duration::ZERO };
-        base * thousandths / 1000 + self.faults.extra_latency + stall
+        latency + self.faults.extra_latency + stall
     }
 
     /// Records the start of a request and returns the extra latency for connecting, if the client needs a new
@@ -102,8 +119,13 @@ impl State {
         }
         client.requests.entry(verb).or_default().sent += 1;
         let before = client.last_request_at.replace(now);
-        let is_connected = before.is_some_and(|before| now - before < CONNECTION_IDLE_MAX);
-        if is_connected { Duration::ZERO } else { self.faults.connect_latency }
+        let idle = before.map_or(Duration::MAX, |before| now - before);
+        let Some(routine) = self.profile.faults else {
+            return if idle < CONNECTION_IDLE_MAX { Duration::ZERO } else { self.faults.connect_latency };
+        };
+        let sent: u64 = client.requests.values().map(|counts| counts.sent).sum();
+        let is_connected = idle < routine.idle_timeout && !sent.is_multiple_of(routine.requests_per_connection);
+        if is_connected { Duration::ZERO } else { HANDSHAKES + self.faults.connect_latency }
     }
 
     pub(super) fn end(&mut self, client: &Arc<str>, verb: Verb) {
@@ -119,19 +141,13 @@ impl State {
         &mut self,
         client: &str,
         verb: Verb,
+        now: Instant,
         apply: impl FnOnce(&mut Self) -> Result<T, StoreError>,
     ) -> Option<BucketResponse<T>> {
         if self.faults.availability == Availability::Down || self.faults.partitioned_clients.contains(client) {
             return None;
         }
-        let injected = if self.faults.availability == Availability::Denied {
-            Some(StoreError::Rejected { reason: "403 AccessDenied".to_owned() })
-        } else if self.hits(self.faults.slow_downs_per_mille) {
-            Some(StoreError::Transient { reason: "503 SlowDown".to_owned() })
-        } else {
-            None
-        };
-        if let Some(error) = injected {
+        if let Err(error) = self.admit(verb, now) {
             return Some(BucketResponse { result: Err(error), response_lost: false });
         }
         let result = apply(self);
@@ -140,6 +156,21 @@ impl State {
         }
         let response_lost = verb == Verb::Put && self.loses_put_response();
         Some(BucketResponse { result, response_lost })
+    }
+
+    fn admit(&mut self, verb: Verb, now: Instant) -> Result<(), StoreError> {
+        if self.faults.availability == Availability::Denied {
+            return Err(StoreError::Rejected { reason: "403 AccessDenied".to_owned() });
+        }
+        let admitted = if self.hits(self.faults.slow_downs_per_mille) {
+            Err(RoutineError::SlowDown)
+        } else {
+            self.gate.admit(verb, now.as_duration(), || self.random.draw())
+        };
+        admitted.map_err(|error| match error {
+            RoutineError::SlowDown => StoreError::Transient { reason: "503 SlowDown".to_owned() },
+            RoutineError::Internal => StoreError::Unknown { reason: "500 InternalError".to_owned(), timed_out: false },
+        })
     }
 
     fn loses_put_response(&mut self) -> bool {
@@ -171,7 +202,7 @@ impl State {
             return Err(StoreError::NotFound);
         }
         let short = self.hits(self.faults.short_gets_per_mille);
-        let flipped = self.hits(self.faults.corrupt_gets_per_mille).then(|| self.draw());
+        let flipped = self.hits(self.faults.corrupt_gets_per_mille).then(|| self.random.draw());
         let object = &self.objects.get(key).ok_or(StoreError::NotFound)?.bytes;
         let length = super::length(object);
         if range.end > length {

@@ -21,7 +21,7 @@ fn run<T: 'static>(seed: u64, future: impl Future<Output = T> + 'static) -> (T, 
 
 async fn upload(store: &SimulatedStore, object: &FrozenObject, policy: RetryPolicy) -> Result<PutOutcome, PutError> {
     let hedge = std::cell::RefCell::new(HedgePolicy::new(0));
-    let note = |again| assert_eq!(again, ResendReason::Retried, "hedging is disabled");
+    let note = |again| assert_ne!(again, ResendReason::Hedged, "hedging is disabled");
     put_with_retry(store, object, policy, &hedge, note).await
 }
 
@@ -130,7 +130,7 @@ fn uploaded_object_can_be_read_back() {
     assert_eq!(outcome, Ok(PutOutcome::Created));
     let stored = bucket.object(object.key()).expect("the object exists");
     let reference = object.reference();
-    let referenced = ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() };
+    let referenced = ReferencedObject::whole(reference);
     assert_eq!(open_object(&referenced, &stored).expect("valid").len(), 2);
 }
 
@@ -290,7 +290,7 @@ fn hidden_object_is_not_found_and_corrupt_object_is_detected() {
         *bytes.last_mut().expect("not empty") ^= 1;
         bucket.overwrite(object.key(), bytes.into());
         let got = store.get(object.key(), 0..end).await.expect("read");
-        let referenced = ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() };
+        let referenced = ReferencedObject::whole(reference);
         assert!(open_object(&referenced, &got).is_err());
         let key = object.key().clone();
         bucket.change_faults(|faults| {

@@ -103,14 +103,17 @@ impl LocalBroker {
             Bucket::Bundled => {
                 let mut command = sakia("bucket")?;
                 command.arg("--data").arg(dirs.join("bucket")).args(["--port", &bucket_port.to_string()]);
+                command.args(["--profile", "s3-express"]);
                 let process = bundled.insert(Process::start("bucket", command, &plan.cpus.generator, &dirs)?);
                 // A broker that cannot reach its bucket waits for seconds before it tries again.
                 while TcpStream::connect((Ipv4Addr::LOCALHOST, bucket_port)).is_err() {
                     process.check_running()?;
                     pause()?;
                 }
+                for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AWS_")) {
+                    server.env_remove(name);
+                }
                 server.env("AWS_ACCESS_KEY_ID", "sakia").env("AWS_SECRET_ACCESS_KEY", "sakia-secret");
-                server.env_remove("AWS_SESSION_TOKEN");
                 let endpoint = format!("http://127.0.0.1:{bucket_port}");
                 Some(format!("s3://sakia-wal/sweep?endpoint={endpoint}&region=us-east-1&path-style=true"))
             }

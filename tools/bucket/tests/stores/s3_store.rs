@@ -61,7 +61,7 @@ impl Server {
     }
 
     fn config(&self) -> S3Config {
-        let url = format!("s3://sakia-wal/p?endpoint=http://{}", self.address());
+        let url = format!("s3://sakia-wal/p?endpoint=http://{}&region=us-east-1", self.address());
         let credentials = S3Credentials {
             access_key: "sakia".to_owned(),
             secret_key: "sakia-secret".to_owned(),

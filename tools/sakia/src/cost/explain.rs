@@ -68,7 +68,8 @@ fn to_json(bill: &Bill, readings: &Readings) -> Value {
 fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> String {
     let bullets: String =
         [bill.advice(), bill.notes()].concat().iter().map(|line| format::wrap("  - ", line)).collect();
-    let mut sections = vec![readings.warning() + &format::wrap("", &bill.summary()) + &bullets];
+    let latency = bill.latency_summary().map(|summary| format::wrap("", &summary)).unwrap_or_default();
+    let mut sections = vec![readings.warning() + &format::wrap("", &bill.summary()) + &latency + &bullets];
     if bill.verdict != Verdict::TooLittleTraffic {
         sections.push(comparison(bill, readings.is_partial()));
         sections.extend(remedies(bill));

@@ -3,7 +3,6 @@
 //! The settings and prices go through the broker's own config parser, so they have the same defaults and limits.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
@@ -14,6 +13,7 @@ use sakia_remote::cost::model::{
     Workload, estimate,
 };
 use sakia_remote::cost::{Prices, price_list};
+use sakia_remote::profile::StoreProfile;
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 use serde_json::{Value, json};
 
@@ -67,9 +67,6 @@ struct WorkloadArgs {
     /// Compression ratio of WAL objects, relative to the produced batches
     #[arg(long, default_value = "1", value_name = "TIMES", value_parser = positive)]
     compression_ratio: f64,
-    /// Latency of a PUT request; a slower bucket makes fewer and larger objects at high throughput
-    #[arg(long, default_value = "5", value_name = "MS", value_parser = clap::value_parser!(u64).range(0..=60_000))]
-    put_latency_ms: u64,
 }
 
 #[derive(Args)]
@@ -141,7 +138,7 @@ fn positive(text: &str) -> Result<f64, String> {
 }
 
 impl WorkloadArgs {
-    fn workload(&self) -> Result<Workload, CliError> {
+    fn workload(&self, store: StoreProfile) -> Result<Workload, CliError> {
         let followers = self.followers + self.same_zone_followers;
         let follower_brokers = self.follower_brokers.unwrap_or(followers);
         if followers == 0 {
@@ -162,7 +159,7 @@ impl WorkloadArgs {
             follower_brokers,
             streams: if self.mixed_acks { 2 } else { 1 },
             compression_ratio: self.compression_ratio,
-            put_latency: Duration::from_millis(self.put_latency_ms),
+            store,
         })
     }
 }
@@ -218,14 +215,15 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     let mut client_costs = Vec::new();
     let mut remedies = Vec::new();
     let mut one_replica = None;
+    let mut added_latency = None;
     let mut values = None;
     let mut has_relays = false;
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
-        let workload = args.workload.workload()?;
         let wal_values = &*values.insert(args.settings.values()?);
         let wal = wal_config(wal_values)?;
+        let workload = args.workload.workload(StoreProfile::for_prices(&wal.prices))?;
         let settings = wal.upload_settings();
         break_even = workload.break_even(&settings, &wal.prices);
         let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers, .. } = args.clients;
@@ -248,7 +246,9 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
         let machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
         one_replica = Some(OneReplicaSaving::of(&workload, clients, &settings, &machine, &wal.prices));
-        (workload.traffic(&settings, &wal.prices), machine, wal.prices)
+        let traffic = workload.traffic(&settings, &wal.prices);
+        added_latency = Some(workload.added_latency(&traffic, &settings).as_millis());
+        (traffic, machine, wal.prices)
     };
     let mut costs = estimate(&traffic, &machine, &prices);
     costs.lines.extend(client_costs);
@@ -264,6 +264,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         "remedies": remedies,
         "one_replica_saving": one_replica.map(|saving| json!({ "traffic": saving.traffic, "disks": saving.disks })),
         "saving_percent": costs.saving_percent(),
+        "added_latency_ms": added_latency,
         "break_even_mib_per_second": break_even.map(|rate| rate / MIB),
         "object_mib": traffic.object_size / MIB,
         "object_cut": cut,
@@ -287,11 +288,14 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         };
         let switches = values.and_then(|values| describe_switches(&values, verdict == "saves"));
         let switches = switches.map(|text| text + "\n").unwrap_or_default();
+        let latency = added_latency.map(|ms| format!("With acks=all, producers wait about {ms} ms longer.\n"));
+        let latency = latency.unwrap_or_default();
         let relayed = if has_relays { " but not those for relayed records" } else { "" };
         let one_replica = one_replica.map(describe_one_replica);
         let remedies: String = remedies.iter().chain(&one_replica).map(|remedy| format::wrap("  - ", remedy)).collect();
         format!(
-            "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{switches}\
+            "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n\
+             {latency}{switches}\
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
              That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests{relayed}.\n\
              Prices: {}\n",
@@ -352,7 +356,7 @@ fn describe_cut(cut: ObjectCut) -> (&'static str, &'static str) {
     match cut {
         ObjectCut::Request => ("request", "each produce request becomes an object"),
         ObjectCut::Interval => ("interval", "each has the records of one upload interval"),
-        ObjectCut::Size => ("size", "each is uploaded once it reaches the upload size"),
+        ObjectCut::Size => ("size", "each is uploaded once it is full, which depends on the store"),
         ObjectCut::Concurrency => ("concurrency", "they grow while they wait for other uploads"),
         ObjectCut::PutLimit => ("put_limit", "they grow while they wait for the PUT limit or the budget"),
         ObjectCut::Full => ("full", "they cannot be larger"),
@@ -369,7 +373,7 @@ mod tests {
     fn setting_is_named_only_if_it_lowers_an_amount() {
         let matches = ModelArgs::augment_args(Command::new("model")).get_matches_from(["model"]);
         let args = ModelArgs::from_arg_matches(&matches).unwrap();
-        let workload = args.workload.workload().unwrap();
+        let workload = args.workload.workload(StoreProfile::S3_EXPRESS).unwrap();
         let remedies = |zones, rack_aware_producers| {
             let clients = Clients { zones, rack_aware_producers, consumer_groups: 1, rack_aware_consumers: false };
             client_remedies(clients, &workload, &KIP_PRICES)

@@ -14,12 +14,18 @@ use super::secure::{self, ADMIN, APP, APP_TOPIC_PREFIX, CURL_FILE};
 use crate::output::or_none;
 
 /// Returns the banner. Its last line is `ready`, which scripts wait for.
-pub(super) fn text(layout: &Layout, io: &str, pids: &[(ClusterProcess, u32)], round_trip: RoundTrip) -> String {
+pub(super) fn text(
+    layout: &Layout,
+    io: &str,
+    store: &str,
+    pids: &[(ClusterProcess, u32)],
+    round_trip: RoundTrip,
+) -> String {
     let mut out = String::new();
     let [put, get] = [round_trip.put, round_trip.get].map(format::duration);
     let _ = writeln!(out, "I/O       {io}");
     let _ = writeln!(out, "bucket    PUT {put} + GET {get} for {} KB, measured at startup", OBJECT_BYTES / 1000);
-    out.push_str("prices    the local bucket simulates S3 Express One Zone; tiered storage is priced as S3 Standard\n");
+    let _ = writeln!(out, "prices    the local bucket simulates the store {store}; tiered storage is priced as s3");
     if let Some(rate) = layout.load_rate {
         let rate = format::byte_rate(rate as f64);
         let _ = writeln!(out, "load      {rate} to the topic {0}, read by the group {0}", super::load::NAME);
@@ -155,7 +161,7 @@ mod tests {
         let layout =
             Layout { data: "/d".into(), port_base: PORT_BASE, partitions: 3, is_secure: false, load_rate: None };
         let round_trip = RoundTrip { put: Duration::from_micros(5_449), get: Duration::from_micros(4_050) };
-        let text = text(&layout, "", &[(ClusterProcess::Bucket, 7), (ClusterProcess::Broker(1), 8)], round_trip);
+        let text = text(&layout, "", "s3", &[(ClusterProcess::Bucket, 7), (ClusterProcess::Broker(1), 8)], round_trip);
         for part in
             ["PUT 5.45 ms + GET 4.05 ms for 400 KB", "kill -9 8", "9000/_ledger", "127.0.0.1:9644/", "topic consume"]
         {

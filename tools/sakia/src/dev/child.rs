@@ -39,23 +39,22 @@ impl Process {
                 let dir = args.bucket_data.as_ref().map(|named| named.join("sakia-bucket"));
                 command.arg("bucket").arg("--data").arg(dir.unwrap_or_else(|| layout.dir(member)));
                 command.args(["--port", &layout.port(member).to_string()]);
-                command.args(["--put-latency", &args.put_latency.to_string()]);
-                command.args(["--get-latency", &args.get_latency.to_string()]);
+                command.args(args.store.bucket_options());
             }
             _ => {
                 command.arg("server").arg("--config").arg(layout.properties_file(member));
             }
         }
         command.args(["--input", "watched"]);
-        // The generated config files are complete. Environment variables meant for another broker must not override
-        // them.
+        // The generated config files are complete. Environment variables meant for another broker or bucket must not
+        // override them.
         for (variable, _) in std::env::vars_os() {
-            if properties::is_config(&variable.to_string_lossy()) {
+            let name = variable.to_string_lossy();
+            if properties::is_config(&name) || name.starts_with("AWS_") {
                 command.env_remove(&variable);
             }
         }
         command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
-        command.env_remove("AWS_SESSION_TOKEN");
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log).process_group(0);
         let child = command.spawn().map_err(failed)?;
         Ok(Self { member, child, log_start, exit_status: None })

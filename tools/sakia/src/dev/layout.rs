@@ -172,7 +172,7 @@ impl Layout {
         let url = self.storage_url();
         let partitions = self.partitions.to_string();
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
-        let texts: [(&str, &str); 24] = [
+        let texts: [(&str, &str); 23] = [
             ("controller.quorum.voters", &voters),
             ("controller.listener.names", "CONTROLLER"),
             ("num.partitions", &partitions),
@@ -191,8 +191,6 @@ impl Layout {
             ("remote.wal.storage.url", &url),
             // Even a single record passes through the bucket, as in KIP-1176.
             ("remote.wal.adaptive.enable", "false"),
-            // The bucket's default latency is that of S3 Express One Zone.
-            ("remote.wal.price.list", "s3-express"),
             ("remote.log.price.list", "s3"),
             ("remote.log.storage.system.enable", "true"),
             ("remote.log.storage.url", &tier),

@@ -30,6 +30,7 @@ use self::child::Process;
 use self::layout::{ClusterProcess, Layout, PORT_BASE, PORT_SPAN};
 use self::load::BackgroundLoad;
 use self::secure::Credentials;
+use crate::bucket::ProfileArgs;
 use crate::error::CliError;
 use crate::output::{OutputFormat, print_event};
 use crate::properties::Properties;
@@ -91,12 +92,8 @@ pub(crate) struct DevArgs {
     /// Memory budget per broker, such as 512MiB or 2GB [default: 1280MiB]
     #[arg(long, value_name = "SIZE", conflicts_with = "restart")]
     memory: Option<String>,
-    /// Minimum latency of a PUT request, in milliseconds
-    #[arg(long, default_value_t = 5, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=60_000))]
-    put_latency: u64,
-    /// Minimum latency of a GET request, in milliseconds
-    #[arg(long, default_value_t = 4, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=60_000))]
-    get_latency: u64,
+    #[command(flatten)]
+    store: ProfileArgs,
     /// Port of the bucket; the brokers and the controller use fixed offsets from it, up to PORT+844
     #[arg(long, value_name = "PORT", default_value_t = PORT_BASE, value_parser = clap::value_parser!(u16).range(1024..=i64::from(u16::MAX - PORT_SPAN)))]
     port_base: u16,
@@ -211,7 +208,7 @@ fn start_and_monitor(
     let mut json = banner::to_json(layout, &pids);
     json["io_driver"] = driver.name().into();
     json["io_driver_fallback_cause"] = fallback_cause.into();
-    print_event(args.output.format(), &json, &banner::text(layout, &io, &pids, round_trip))?;
+    print_event(args.output.format(), &json, &banner::text(layout, &io, args.store.store_name(), &pids, round_trip))?;
     watch(processes, layout, events, args.output.format())
 }
 
@@ -236,6 +233,7 @@ fn with_options(mut texts: Properties, args: &DevArgs) -> Result<Properties, Cli
     for (key, value) in [("shards", &args.shards), ("memory.budget.bytes", &args.memory)] {
         texts.extend(value.clone().map(|value| (key.to_owned(), value)));
     }
+    texts.insert("remote.wal.price.list".to_owned(), args.store.store_name().to_owned());
     properties::add_overrides(&mut texts, &args.overrides)?;
     Ok(texts)
 }

@@ -8,10 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use sakia_admin::format;
+use sakia_admin::planner::Move;
 use sakia_client::{ClientError, NewReassignment};
 use serde::Serialize;
 
-use super::planner::Move;
 use super::session::{Session, ignore_deleted};
 use super::snapshot::Snapshot;
 use super::throttle;

@@ -5,7 +5,6 @@
 
 mod executor;
 mod ongoing;
-mod planner;
 mod reassign;
 mod report;
 mod session;
@@ -16,6 +15,7 @@ use std::io::{self, IsTerminal};
 
 use clap::Args;
 use sakia_admin::parse;
+use sakia_admin::planner::{self, Move, Role, TooFewBrokers};
 use sakia_metadata::cordon::CORDONED_LOG_DIRS;
 use serde_json::json;
 
@@ -26,7 +26,6 @@ use crate::internal::InternalArgs;
 use crate::output::{OutputFormat, print, write};
 use crate::prompt::ConfirmArgs;
 pub(crate) use ongoing::{ReassignmentsArgs, reassignment_json, reassignments};
-use planner::{Move, Role, TooFewBrokers};
 pub(crate) use reassign::{ReassignArgs, change_replication_factor, reassign};
 use report::Report;
 use session::Session;

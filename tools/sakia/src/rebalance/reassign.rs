@@ -5,10 +5,10 @@ use std::slice;
 
 use clap::Args;
 use sakia_admin::health::effective_min_isr;
+use sakia_admin::planner::{self, Move, Partition, Role};
 use sakia_client::check;
 use sakia_config::MIN_INSYNC_REPLICAS;
 
-use super::planner::{self, Move, Partition, Role};
 use super::report::Report;
 use super::session::Session;
 use super::snapshot::Snapshot;

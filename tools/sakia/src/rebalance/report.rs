@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
 
 use sakia_admin::format::{self, quantity};
+use sakia_admin::planner::{Cluster, Move};
 use serde::Serialize;
 
 use super::executor::Task;
-use super::planner::{Cluster, Move};
 use super::snapshot::Snapshot;
 use crate::output::{list, or_none, row, table};
 
@@ -22,6 +22,9 @@ pub(super) struct Report {
     internal_reassignments: usize,
     /// The total size of the new replicas.
     moved_bytes: u64,
+    /// The mean number of brokers that download a leader's WAL objects, if any do.
+    fan_out_before: Option<f64>,
+    fan_out_after: Option<f64>,
     warnings: Vec<String>,
 }
 
@@ -47,7 +50,8 @@ impl Report {
     /// The loads and the list include only the topics for which `is_shown` holds. The warnings include all.
     pub(super) fn new(snapshot: &Snapshot, moves: &[Move], tasks: &[Task], is_shown: impl Fn(&str) -> bool) -> Self {
         let before = loads(&snapshot.cluster, &is_shown);
-        let after = loads(&snapshot.cluster.after(moves), &is_shown);
+        let planned = snapshot.cluster.after(moves);
+        let after = loads(&planned, &is_shown);
         let shown: Vec<Task> = tasks.iter().filter(|task| is_shown(&task.topic)).cloned().collect();
         let brokers = snapshot.cluster.brokers.iter().map(|broker| BrokerReport {
             id: broker.id,
@@ -60,6 +64,8 @@ impl Report {
             brokers: brokers.collect(),
             internal_reassignments: tasks.len() - shown.len(),
             moved_bytes: shown.iter().map(|task| task.bytes).sum(),
+            fan_out_before: snapshot.cluster.fan_out().map(|fan_out| fan_out.mean),
+            fan_out_after: planned.fan_out().map(|fan_out| fan_out.mean),
             reassignments: shown,
             warnings: warnings(&snapshot.cluster, moves),
         }
@@ -80,6 +86,10 @@ impl Report {
             ])
         });
         let mut text = table(&header, rows);
+        if let Some((before, after)) = self.fan_out_before.zip(self.fan_out_after) {
+            let fan_out = change(format!("{before:.1}"), format!("{after:.1}"));
+            let _ = writeln!(text, "\nfan-out (follower brokers per leader): {fan_out}");
+        }
         let count = self.reassignments.len();
         if count > 0 {
             let rows = self.reassignments.iter().take(LISTED_MAX).map(|it| {
@@ -152,4 +162,26 @@ fn warnings(cluster: &Cluster, moves: &[Move]) -> Vec<String> {
         warnings.push(format!("{count} partitions will span fewer racks, so the loss of one rack affects them more"));
     }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_admin::planner::{Broker, Partition, Role};
+
+    use super::*;
+    use crate::broker::BrokerState;
+
+    #[test]
+    fn plan_shows_the_fan_out_before_and_after() {
+        let mut snapshot = Snapshot::default();
+        for id in 1..=3 {
+            snapshot.cluster.brokers.push(Broker { id, rack: None, role: Role::Target });
+            snapshot.states.insert(id, BrokerState::Active);
+        }
+        let partition =
+            |follower| Partition { replicas: vec![1, follower], uses_remote_wal: true, ..Default::default() };
+        snapshot.cluster.partitions = vec![partition(2), partition(3)];
+        let text = Report::new(&snapshot, &[Move { partition: 1, replicas: vec![1, 2] }], &[], |_| true).text();
+        assert!(text.contains("fan-out (follower brokers per leader): 2.0 → 1.0"), "{text}");
+    }
 }

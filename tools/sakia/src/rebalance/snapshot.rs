@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_admin::planner::{Broker, Cluster, Partition, Role};
 use sakia_client::{BrokerAddress, Client, ClientError, OngoingReassignment, TopicConfigs, TopicPartition};
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
-use super::planner::{Broker, Cluster, Partition, Role};
 use super::session::Session;
 use super::throttle::THROTTLED_REPLICAS;
 use crate::broker::{BrokerDescription, BrokerState};

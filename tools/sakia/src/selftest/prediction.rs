@@ -16,6 +16,7 @@ use std::time::Duration;
 use sakia_admin::format;
 use sakia_config::WalConfig;
 use sakia_remote::cost::model::{Traffic, Workload, replication_costs};
+use sakia_remote::profile::StoreProfile;
 use serde::Serialize;
 use usize_cast::FromUsize;
 
@@ -36,8 +37,9 @@ pub(super) struct Scenario {
 
 impl Scenario {
     fn workload(&self) -> Workload {
+        let store = StoreProfile::for_prices(&self.wal.prices);
         // The load is continuous, and a request is small in comparison with an object.
-        Workload { request_bytes: 1.0, partitions: 1, ..Workload::new(self.rate as f64, self.followers) }
+        Workload { request_bytes: 1.0, partitions: 1, store, ..Workload::new(self.rate as f64, self.followers) }
     }
 
     fn traffic(&self) -> Traffic {
@@ -214,11 +216,11 @@ mod tests {
     #[test]
     fn object_size_follows_the_interval_the_size_limit_and_the_put_rate_limit() {
         assert_eq!(scenario(30, &[]).object_bytes(), 300_000);
-        assert_eq!(scenario(300, &[]).object_bytes(), 3_000_000);
+        assert_eq!(scenario(300, &[]).object_bytes(), 1_950_000);
         let size_limit = ("remote.wal.log.manager.combiner.task.upload.bytes", "524288");
         assert_eq!(scenario(300, &[size_limit]).object_bytes(), 512 << 10);
-        // Hedged requests use 2% of the limit.
-        assert_eq!(scenario(30, &[("remote.wal.put.rate.max", "20")]).object_bytes(), 1_530_000);
+        // Hedged requests use 1% of the limit.
+        assert_eq!(scenario(30, &[("remote.wal.put.rate.max", "20")]).object_bytes(), 1_515_000);
         assert_eq!(scenario(1, &[("remote.wal.put.rate.max", "1")]).object_bytes(), 250_000);
     }
 
@@ -236,8 +238,8 @@ mod tests {
         let prediction = predict(&scenario(30, &[]), &Report::default());
         let dollars = |mode: &ModePrediction| mode.dollars_per_month.unwrap().round();
         // A month has 72,420 GiB, which cross zones twice, or take 259 million PUTs and twice as many GETs.
-        // Hedged requests add 2%.
-        assert_eq!((dollars(&prediction.direct), dollars(&prediction.remote_wal)), (2897.0, 651.0));
+        // Hedged requests add 1%.
+        assert_eq!((dollars(&prediction.direct), dollars(&prediction.remote_wal)), (2897.0, 645.0));
         assert_eq!((micros(&prediction.direct), micros(&prediction.remote_wal)), (Some([2000, 2000]), None));
         assert_eq!(prediction.notes.len(), 3);
     }

@@ -27,19 +27,23 @@ fn prices_come_from_the_config_and_overrides_take_precedence() {
     let text = "node.id=1\nremote.wal.price.puts.1000=0.002\nremote.wal.price.source=our contract\n";
     std::fs::write(&file, text).expect("written");
     let file = file.to_str().expect("path should be UTF-8");
-    assert_eq!(puts(&[]).0, "298.75");
-    assert_eq!(puts(&["--config", file]), ("528.77".to_owned(), "our contract".to_owned()));
+    assert_eq!(puts(&[]).0, "295.82");
+    assert_eq!(puts(&["--config", file]), ("523.58".to_owned(), "our contract".to_owned()));
     let price = ["--override", "remote.wal.price.puts.1000=0.001"];
-    assert_eq!(puts(&[&["--config", file], &price[..]].concat()).0, "264.38");
+    assert_eq!(puts(&[&["--config", file], &price[..]].concat()).0, "261.79");
     let (dollars, source) = puts(&price);
-    assert_eq!(dollars, "264.38");
+    assert_eq!(dollars, "261.79");
     assert!(source.starts_with("configured prices"), "{source}");
 }
 
 #[test]
 fn prices_follow_the_bucket_unless_a_store_is_named() {
     let bucket = ["--override", "remote.wal.storage.url=s3://wal/p"];
-    assert!(puts(&bucket).1.starts_with("S3 Standard") && puts(&bucket).0 == "1321.92");
+    assert!(puts(&bucket).1.starts_with("S3 Standard"));
+    let added_latency = |args: &[&str]| {
+        serde_json::from_slice::<Value>(&model(args).stdout).expect("JSON")["added_latency_ms"].to_string()
+    };
+    assert_eq!([added_latency(&[]), added_latency(&bucket)], ["17", "109"]);
     assert_eq!(puts(&[&bucket[..], &["--store", "s3-express"]].concat()), puts(&[]));
 }
 
@@ -50,9 +54,10 @@ fn objects_are_cut_by_the_settings_of_the_broker() {
         let estimate: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         format!("{:.0} {}", estimate["objects_per_second"].as_f64().expect("a number"), estimate["object_cut"])
     };
-    assert_eq!(objects(&[]), r#"100 "interval""#);
+    assert_eq!(objects(&[]), r#"215 "size""#);
+    assert_eq!(objects(&["--store", "s3"]), r#"165 "concurrency""#);
     assert_eq!(objects(&["--upload-bytes", "512KiB"]), r#"800 "size""#);
-    assert_eq!(objects(&["--upload-bytes", "512KiB", "--put-rate-max", "204"]), r#"200 "put_limit""#);
+    assert_eq!(objects(&["--upload-bytes", "512KiB", "--put-rate-max", "202"]), r#"200 "put_limit""#);
     assert!(model(&["--kip"]).status.success());
 }
 

@@ -78,10 +78,12 @@ def test_model_bill_and_missing_broker(sandbox):
         assert bill["avoided"]["so_far"] == pytest.approx(produced / (1 << 30) * 0.02, rel=1e-4)
         assert bill["saving"]["so_far"] == pytest.approx(bill["kafka_total"]["so_far"] - bill["total"]["so_far"])
         assert sum(line["sakia"]["so_far"] for line in bill["lines"]) == pytest.approx(bill["total"]["so_far"])
+        assert bill["added_latency"]["upload_seconds"] > 0 and bill["added_latency"]["download_seconds"] > 0
         assert [topic["topic"] for topic in bill["topics"]] == [TOPIC]
         assert bill["prices"][0]["source"].startswith("assumed for an unknown S3-compatible store: S3 Standard")
 
     eventually(assert_bill, 20)
+    assert "The bucket adds about" in cost(cluster, "explain")[1]
     code, report = cost(cluster, "clients", "--json")
     assert (code, report["total_dollars"]) == (0, None) and "Tiered storage is not enabled" in report["notes"][0]
 

@@ -60,7 +60,7 @@ def test_estimate_finds_rates_racks_keys_groups_and_throttled_producers(sandbox)
     assert result.returncode == 0, result.stderr
     estimate = json.loads(result.stdout)
     assert (estimate["brokers"], estimate["zones"], estimate["warnings"]) == (3, 3, [])
-    assert estimate["verdict"] == "does_not_pay"
+    assert (estimate["verdict"], estimate["added_latency_ms"]) == ("does_not_pay", None)
     assert [(producer["topic"], producer["partition"]) for producer in estimate["throttled_producers"]] == [("logs", 0)]
     found = [(topic["topic"], topic["has_keys"], topic["consumer_groups"]) for topic in estimate["topics"]]
     assert found == [("orders", True, 1), ("logs", False, 0)]

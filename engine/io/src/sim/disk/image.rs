@@ -78,7 +78,13 @@ impl FileImage {
         while done < bytes.len() {
             let (index, start) = locate(position, done);
             let piece = (BLOCK - start).min(bytes.len() - done);
-            self.block_for_change(index)[start..start + piece].copy_from_slice(&bytes[done..done + piece]);
+            let source = &bytes[done..done + piece];
+            if source == [0; BLOCK] && !self.blocks.contains_key(&index) {
+                // A missing block reads as zeros, so a test can write gigabytes of them.
+                self.top().before.entry(index).or_insert(None);
+            } else {
+                self.block_for_change(index)[start..start + piece].copy_from_slice(source);
+            }
             done += piece;
         }
         let end = position + u64::from_usize(bytes.len());

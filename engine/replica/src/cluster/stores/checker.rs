@@ -1,7 +1,8 @@
 //! Checks that one object store belongs to the cluster and accepts this broker's writes.
 //!
 //! A store is checked at startup, after a failed request, when another broker reports a failure or the store's zone
-//! loses its brokers, and then every second until it passes. A healthy cluster sends no further requests for this.
+//! loses its brokers, and then every second until it passes. Otherwise it is checked once an hour, and that check is
+//! followed by a renewal of the ownership marker and a new reading of the bucket's settings.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{TaskPriority, now, sleep, spawn, timeout};
+use sakia_io::{Task, TaskPriority, now, sleep, spawn, timeout};
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_claim::StoreClaim;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
@@ -19,6 +20,9 @@ use sakia_remote::owner::{MARKER_CONTENTS, marker_key, marker_name};
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::StoreFuture;
+use sakia_store::ownership::renew_marker;
+use sakia_store::renewal::{RENEWAL_INTERVAL, RenewalTimer};
+use tracing::{debug, warn};
 
 use super::handle::Ownership;
 use super::problem_log::{Problem, ProblemLog};
@@ -39,6 +43,9 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(4);
 /// The number of attempts of a request that fails quickly, and the delay between them.
 const ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The time from the broker's start to its first renewal of the marker, whose age it does not know.
+const FIRST_RENEWAL_DELAY: Duration = Duration::from_mins(10);
 
 /// What the cluster metadata says about the store.
 #[derive(Clone, PartialEq, Eq)]
@@ -61,6 +68,9 @@ pub(super) struct StoreChecker {
     peers: BTreeMap<BrokerId, Impairments>,
     /// Whether the store's zone had no active broker at the last poll.
     was_zone_down: bool,
+    renewal: RenewalTimer,
+    /// The latest task of [`Self::maybe_refresh`].
+    refresh: Option<Task<()>>,
 }
 
 impl StoreChecker {
@@ -73,6 +83,8 @@ impl StoreChecker {
             proposed: None,
             peers: BTreeMap::new(),
             was_zone_down: true,
+            renewal: RenewalTimer::new(FIRST_RENEWAL_DELAY),
+            refresh: None,
         }
     }
 
@@ -96,17 +108,54 @@ impl StoreChecker {
             store.handle.update(|status| status.is_failing = matches!(problem, Some(Problem::Unavailable(_))));
             self.log.update(problem.as_ref(), reported.take());
             needs_probe = problem.is_some();
+            if let (Expectation::Claimed(claim), None) = (&expectation, &problem) {
+                self.maybe_refresh(claim);
+            }
             loop {
                 let is_waiting = matches!(expectation, Expectation::Unknown | Expectation::Unclaimed(_));
                 sleep(if is_waiting && !needs_probe { STARTUP_POLL_INTERVAL } else { POLL_INTERVAL }).await;
                 reported = store.handle.take_failure().or(reported);
                 needs_probe |= self.has_peer_failed() || reported.is_some();
                 needs_probe |= self.has_zone_failed();
-                if self.expectation() != expectation || (needs_probe && now() - started_at >= RECHECK_INTERVAL) {
+                let is_needed = needs_probe || (!is_waiting && self.renewal.is_due());
+                if self.expectation() != expectation || (is_needed && now() - started_at >= RECHECK_INTERVAL) {
                     break;
                 }
             }
         }
+    }
+
+    /// Renews the marker if that is due, and reads the bucket's settings then and after the first check.
+    ///
+    /// A failure does not impair the broker, and is retried at the next renewal. It may only mean that the store limits
+    /// the writes to one key, which all brokers renew.
+    fn maybe_refresh(&mut self, claim: &StoreClaim) {
+        let is_renewal_due = self.renewal.is_due();
+        if is_renewal_due {
+            self.renewal.restart(RENEWAL_INTERVAL);
+        } else if self.refresh.is_some() {
+            return;
+        }
+        let store = self.store.clone();
+        let key = marker_key(&store.prefix, &self.marker(claim.incarnation, claim.broker_epoch));
+        self.refresh = Some(spawn(TaskPriority::Background, async move {
+            let url = store.handle.url();
+            if is_renewal_due {
+                match renew_marker(&*store.client, &key).await {
+                    Ok(()) => {}
+                    Err(error @ StoreError::Rejected { .. }) => warn!(
+                        url, %error,
+                        "failed to renew the ownership marker, so a lifecycle rule could delete it; allow this broker \
+                         to list and overwrite objects"
+                    ),
+                    Err(error) => debug!(url, %error, "failed to renew the ownership marker; retrying later"),
+                }
+            }
+            match request(|| store.client.settings()).await {
+                Ok(settings) => store.handle.update(|status| status.settings = settings),
+                Err(error) => debug!(url, %error, "failed to read the settings of a bucket; retrying later"),
+            }
+        }));
     }
 
     fn expectation(&self) -> Expectation {

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sakia_remote::StoreError;
+use sakia_remote::bucket_settings::BucketSettings;
 
 /// What the latest check has found.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -10,6 +11,7 @@ pub(super) struct StoreStatus {
     pub(super) ownership: Ownership,
     /// Whether requests fail or hang.
     pub(super) is_failing: bool,
+    pub(super) settings: BucketSettings,
 }
 
 /// Whether the location at this broker's URL is the one that the cluster uses.
@@ -69,6 +71,11 @@ impl StoreHandle {
     pub fn is_unusable(&self) -> bool {
         let status = self.status();
         status.is_failing || status.ownership == Ownership::Foreign
+    }
+
+    /// Returns the bucket's settings, which are read at startup and then every hour.
+    pub fn settings(&self) -> BucketSettings {
+        self.status().settings
     }
 
     /// Reports a failed request. The checker examines the store and logs the cause, so the caller need not.

@@ -19,6 +19,7 @@ use sakia_metadata::image::WalAck;
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::{Gauge, Gauges, declare_metrics, metric};
+use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::cost::Purpose;
 use sakia_remote::url::{StorageUrl, zones};
 use sakia_store::ObjectStore;
@@ -92,6 +93,11 @@ declare_metrics! {
         unavailable: Gauges = metric("sakia_store_unavailable").labels(&["store"]),
         /// 1 while this broker's URL for a store points to a location that does not belong to the cluster.
         foreign: Gauges = metric("sakia_store_foreign").labels(&["store"]),
+        /// 1 while a store bills for deleted objects, because of `versioning` or `soft_delete`. The reason is
+        /// `assumed_soft_delete` if the broker may not read the settings of a GCS bucket.
+        keeps_deleted: Gauges = metric("sakia_store_keeps_deleted").labels(&["store", "reason"]),
+        /// 1 while a lifecycle rule of a store is known to expire this broker's objects.
+        expiry_rule: Gauges = metric("sakia_store_expiry_rule").labels(&["store"]),
         /// 1 while the broker cannot use an object store or has a full log directory. It then leads the affected
         /// partitions only if no other replica can.
         impaired: Gauge = metric("sakia_broker_impaired"),
@@ -105,6 +111,17 @@ declare_metrics! {
         /// 1 while a topic has `remote.wal.ack=object`, and this broker's disk and the bucket that acknowledges its
         /// writes may be lost with one zone.
         single_zone: Gauge = metric("sakia_wal_single_zone_acknowledgement"),
+    }
+}
+
+impl StoreHealthMetrics {
+    fn publish_settings(&self, store: StoreId, settings: BucketSettings) {
+        let store = store.name();
+        let reason = settings.keeps_deleted.map(KeepsDeleted::name);
+        for name in KeepsDeleted::NAMES {
+            self.keeps_deleted.with(&[&store, name]).set(i64::from(reason == Some(name)));
+        }
+        self.expiry_rule.with(&[&store]).set(i64::from(settings.has_expiry_rule));
     }
 }
 
@@ -136,12 +153,19 @@ impl StoreMonitor {
             [&self.metrics.unavailable, &self.metrics.foreign].map(|family| family.with(&[&store.id.name()]))
         };
         let gauges: Vec<[Gauge; 2]> = self.stores.iter().map(gauges).collect();
+        let mut published_settings = vec![None; self.stores.len()];
         let rack = context.config.rack.as_deref();
         let exposed: Vec<_> = self.stores.iter().filter(|store| self.may_share_zone(store, rack)).cloned().collect();
         loop {
             let is_single_zone = exposed.iter().any(|bucket| bucket.handle.has_sequenced_stream())
                 && context.image.borrow().topics().any(|topic| topic.wal_ack() == WalAck::Object);
             self.metrics.single_zone.set(i64::from(is_single_zone));
+            for (store, published) in self.stores.iter().zip(&mut published_settings) {
+                let settings = store.handle.settings();
+                if published.replace(settings) != Some(settings) {
+                    self.metrics.publish_settings(store.id, settings);
+                }
+            }
             let mut impairments = Impairments::NONE;
             for (store, [unavailable, foreign]) in self.stores.iter().zip(&gauges) {
                 let status = store.handle.status();

@@ -10,8 +10,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_remote::wal::direct_replication::DirectReplicationReason;
 use sakia_remote::wal::fetch_tags::FetchPreference;
-use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, first_missing_object, plan};
-use sakia_replication::read_ahead::ReadAheadLimit;
+use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, missing_objects, plan};
+use sakia_replication::limits::InFlightLimit;
+use sakia_replication::read_ahead::{MissingObjects, ReadAheadLimit};
 use sakia_replication::truncation::EpochEndOffset;
 use sakia_replication::{
     DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, LeaderLog, ReplicaFetch,
@@ -31,7 +32,7 @@ pub(crate) const UNSETTLED_READ_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct PlannedFetch {
     pub(crate) fetch_offset: Offset,
     pub(crate) plan: FetchPlan,
-    pub(crate) first_missing_object: Option<u64>,
+    pub(crate) missing_objects: Option<MissingObjects>,
     pub(crate) throttle: SendThrottle,
     /// Whether the follower is a new or throttled replica, which advances at a pace of its own.
     pub(crate) is_paced: bool,
@@ -109,8 +110,8 @@ impl Leader {
 
         let throttle = self.throttle(replica, params.broker, now);
         let is_paced = is_new || throttle.is_active();
-        let planned = |plan, first_missing_object| {
-            Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, first_missing_object, throttle, is_paced })
+        let planned = |plan, missing_objects| {
+            Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, missing_objects, throttle, is_paced })
         };
         match self.fills.check_start(replica, &fetch, now) {
             FillStart::Proceed => {}
@@ -130,6 +131,7 @@ impl Leader {
             bytes_max: u64::from_usize(read.bytes_max),
             partition_bytes_max: u64::from_usize(throttle.limit_references(read.bytes_max)),
             read_ahead_limit: if is_paced { ReadAheadLimit::ALL } else { params.read_ahead_limit },
+            in_flight_limit: if is_paced { InFlightLimit::MIN } else { params.in_flight_limit },
             fallback_after: context.config.wal.fallback_after,
             now,
         };
@@ -151,7 +153,7 @@ impl Leader {
             }
             FetchPlan::Empty { .. } => {}
         }
-        planned(plan, if is_paced { None } else { first_missing_object(&checked, situation) })
+        planned(plan, if is_paced { None } else { missing_objects(&checked, situation) })
     }
 
     /// Decides when a follower that has been served must be served again. `replan_at` is the deadline of its plan.

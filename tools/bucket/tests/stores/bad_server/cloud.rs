@@ -1,7 +1,10 @@
 //! The faulty-server tests for the GCS and Azure clients, whose responses Sakia classifies itself instead of relying on
 //! the client library.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::cost::{StatusClass, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::StoreError;
@@ -88,4 +91,45 @@ fn provider_specific_precondition_failures_map_to_exists() {
 fn empty_page_does_not_end_gcs_listing() {
     let server = MockServer::new(pages_with_empty_first());
     assert_lists_past_empty_page(&server, &open(&server, "gs://bucket"));
+}
+
+fn gcs_settings(status: &str, body: &str) -> Result<BucketSettings, StoreError> {
+    let server = MockServer::new(vec![response(status, "", body)]);
+    let store = open(&server, "gs://bucket");
+    let settings = wait(store.settings());
+    assert!(server.requests()[0].starts_with("get /storage/v1/b/bucket?"), "{:?}", server.requests());
+    assert_eq!(store.metrics().counts().attempts(Verb::Get), 1);
+    settings
+}
+
+#[test]
+fn gcs_soft_delete_and_versioning_are_read_or_assumed() {
+    let week = KeepsDeleted::SoftDelete(Duration::from_hours(7 * 24));
+    for (status, body, expected) in [
+        ("200 OK", r#"{"softDeletePolicy": {"retentionDurationSeconds": "604800"}}"#, Some(week)),
+        ("200 OK", r#"{"softDeletePolicy": {"retentionDurationSeconds": "0"}}"#, None),
+        ("200 OK", r#"{"versioning": {"enabled": false}}"#, None),
+        ("200 OK", r#"{"versioning": {"enabled": true}}"#, Some(KeepsDeleted::Versioning)),
+        ("200 OK", "{}", None),
+        ("403 F", "", Some(KeepsDeleted::AssumedSoftDelete)),
+        ("404 N", "", None),
+    ] {
+        assert_eq!(gcs_settings(status, body).expect("an answer").keeps_deleted, expected, "{status} {body}");
+    }
+    assert!(gcs_settings("503 S", "").is_err() && gcs_settings("200 OK", "{").is_err());
+}
+
+#[test]
+fn gcs_lifecycle_rule_counts_only_if_it_deletes_live_objects_of_the_prefix() {
+    for (action, condition, expected) in [
+        ("Delete", r#""age": 1"#, true),
+        ("Delete", r#""age": 1, "matchesPrefix": ["logs/", "p/owners/"]"#, true),
+        ("Delete", r#""age": 1, "matchesPrefix": ["photos/"]"#, false),
+        ("Delete", r#""age": 1, "isLive": false"#, false),
+        ("AbortIncompleteMultipartUpload", r#""age": 1"#, false),
+    ] {
+        let rule = format!(r#"{{"action": {{"type": "{action}"}}, "condition": {{{condition}}}}}"#);
+        let settings = gcs_settings("200 OK", &format!(r#"{{"lifecycle": {{"rule": [{rule}]}}}}"#));
+        assert_eq!(settings.expect("an answer").has_expiry_rule, expected, "{rule}");
+    }
 }

@@ -123,7 +123,7 @@ fn uses_web_identity_credentials() {
 }
 
 /// Creates a home directory with the given files below `.aws`.
-fn home_with(name: &str, files: &[(&str, &str)]) -> String {
+pub(super) fn home_with(name: &str, files: &[(&str, &str)]) -> String {
     let home = format!("{}/{name}", env!("CARGO_TARGET_TMPDIR"));
     std::fs::create_dir_all(format!("{home}/.aws/sso/cache")).expect("a writable directory");
     for (file, text) in files {

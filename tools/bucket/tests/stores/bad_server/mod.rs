@@ -1,18 +1,20 @@
 //! Tests the S3 client against a server that misbehaves in ways that real stores and proxies have.
 //!
 //! The mock server reads one request per connection, records it and writes a canned response. In `identities`, it also
-//! acts as the credential provider.
+//! acts as the credential provider, and in `environment` as a proxy.
 
 mod cloud;
+mod environment;
 mod identities;
 
 use std::future::Future;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::cost::{StatusClass, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, More, Put, StoreError};
@@ -58,7 +60,7 @@ impl MockServer {
 }
 
 fn open(bucket: &str, address: SocketAddr) -> ThreadedStore {
-    let url = format!("s3://{bucket}/p?endpoint=http://{address}");
+    let url = format!("s3://{bucket}/p?endpoint=http://{address}&region=us-east-1");
     let credentials = S3Credentials { access_key: "a".to_owned(), secret_key: "b".to_owned(), session_token: None };
     let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
     let mut config = S3Config::new(url, credentials);
@@ -66,7 +68,7 @@ fn open(bucket: &str, address: SocketAddr) -> ThreadedStore {
     s3::open(&config).expect("threads should start")
 }
 
-fn read_request(stream: &mut TcpStream) -> Option<String> {
+fn read_request(stream: &mut impl Read) -> Option<String> {
     let mut reader = BufReader::new(stream);
     let mut head = String::new();
     let mut length = 0;
@@ -178,6 +180,24 @@ fn put_responses_are_classified() {
         let name = format!("{result:?}");
         assert!(name.starts_with(expected), "{canned:?}: {name}");
     }
+}
+
+#[test]
+fn latest_put_reveals_versioning_and_expiry_rules() {
+    let cases = [
+        ("x-amz-version-id: 3HL4kqtJ", Some(KeepsDeleted::Versioning), false),
+        ("x-amz-version-id: null", None, false),
+        (r#"x-amz-expiration: expiry-date="Sun, 03 Jan 2027 00:00:00 GMT", rule-id="all""#, None, true),
+        ("x-amz-expiration: NotImplemented", None, false),
+    ];
+    let responses = cases.map(|(header, ..)| response("200 OK", &format!("connection: close\r\n{header}\r\n"), ""));
+    let server = MockServer::new(responses.to_vec());
+    let store = server.store();
+    for (header, keeps_deleted, has_expiry_rule) in cases {
+        wait(store.put(put())).expect("created");
+        assert_eq!(wait(store.settings()), Ok(BucketSettings { keeps_deleted, has_expiry_rule }), "{header}");
+    }
+    assert_eq!(server.requests().len(), cases.len());
 }
 
 #[test]

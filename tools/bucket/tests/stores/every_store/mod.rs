@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use sakia_bucket::{BucketConfig, start};
 use sakia_io::sim::World;
+use sakia_remote::profile::StoreProfile;
 use sakia_remote::url::{FileUrl, StorageUrl};
 use sakia_store::cloud::CloudConfig;
 use sakia_store::conformance::{Check, ConformanceSuite};
@@ -75,10 +76,9 @@ fn embedded_bucket_conforms(name: &str) {
     let mut config = BucketConfig::new(dir.0.clone());
     config.buckets = vec![name.to_owned()];
     config.listen = ([127, 0, 0, 1], 0).into();
-    config.put_latency = Duration::from_millis(1);
-    config.get_latency = Duration::from_millis(1);
+    config.profile = StoreProfile::ideal(Duration::from_millis(1), Duration::from_millis(1));
     let bucket = start(config).expect("a free port and a writable directory");
-    let url = format!("s3://{name}/p?endpoint=http://{}", bucket.address());
+    let url = format!("s3://{name}/p?endpoint=http://{}&region=us-east-1", bucket.address());
     let open = || {
         let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
         let credentials = S3Credentials {

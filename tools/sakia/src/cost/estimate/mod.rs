@@ -54,10 +54,10 @@ struct AssumedArgs {
     /// How often each record is read [default: once by each group that commits offsets for its topic]
     #[arg(long, value_name = "GROUPS")]
     consumer_groups: Option<u32>,
-    /// Time until a batch with acks=all is acknowledged through the bucket; 150 with a --store other than s3-express
-    #[arg(long, default_value = "25", value_name = "MS", value_parser = value_parser!(u32).range(1..=60_000))]
-    #[arg(default_value_ifs = [("store", "s3", "150"), ("store", "gcs", "150"), ("store", "azure", "150")])]
-    commit_latency_ms: u32,
+    /// Time until a batch with acks=all is acknowledged through the bucket [default: the upload interval, and a PUT and
+    /// a GET of 1 MiB on the --store]
+    #[arg(long, value_name = "MS", value_parser = value_parser!(u64).range(1..=60_000))]
+    commit_latency_ms: Option<u64>,
 }
 
 pub(super) fn run(args: &EstimateArgs) -> Result<(), CliError> {

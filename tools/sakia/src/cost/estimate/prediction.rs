@@ -1,4 +1,5 @@
-//! Prices a [`ClusterSample`] on Apache Kafka and on Sakia, with the same assignments and leaders.
+//! Prices a [`ClusterSample`] on Apache Kafka and on Sakia, with the same leaders and replicas in the same zones.
+//! On Sakia, all partitions of a leader have the same followers, however widely Kafka has scattered them.
 //!
 //! The partitions that a broker leads share its objects. The bucket is therefore priced per broker with the cost model,
 //! and apportioned by bytes. A broker whose objects would cost more than they save replicates directly, as it does with
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use sakia_remote::cost::model::{Clients, RelayEstimate, UploadSettings, Workload, replication_costs};
 use sakia_remote::cost::{LARGE_BATCH_BYTES, MEDIUM_BATCH_BYTES, Prices};
+use sakia_remote::profile::StoreProfile;
 use serde::Serialize;
 
 use super::AssumedArgs;
@@ -27,8 +29,8 @@ const DEFAULT_BATCH_BYTES: f64 = 16_384.0;
 /// producers share its rate. This also excludes producers of large batches, which a broker keeps on the bucket.
 const JUDGED_BATCHES_MIN: u32 = 6;
 
-/// The commit latency is taken to be this multiple of the latency of a PUT request.
-const PUT_LATENCY_DIVISOR: u32 = 5;
+/// The size of the object whose PUT and GET make up the default commit latency.
+const TYPICAL_OBJECT_BYTES: u64 = 1 << 20;
 
 pub(super) struct Prediction {
     pub zones: u32,
@@ -37,6 +39,10 @@ pub(super) struct Prediction {
     /// Sorted by their cost on Kafka, the highest first.
     pub topics: Vec<TopicEstimate>,
     pub throttled_producers: Vec<ThrottledProducer>,
+    /// The latency by which the producers were judged.
+    pub commit_latency: Duration,
+    /// The median latency that the bucket adds to `acks=all` without relays, averaged over the bytes that can use it.
+    pub added_latency: Option<Duration>,
 }
 
 #[derive(Serialize, Default, Debug)]
@@ -84,23 +90,26 @@ struct PartitionLoad<'a> {
     cross_zone_consumers: f64,
 }
 
-/// A broker's monthly cost of the bucket, divided by the produce rate of its partitions in bytes per second. Multiplying
-/// it by the rate of one partition gives that partition's share.
+/// A broker's monthly cost of the bucket, divided by the produce rate of its partitions in bytes per second.
+/// Multiplying it by the rate of one partition gives that partition's share.
 #[derive(Clone, Copy)]
 struct BucketPrice {
     replication: f64,
     relays: f64,
+    added_latency: Duration,
 }
 
 impl Prediction {
     pub fn new(sample: &ClusterSample, assumed: &AssumedArgs, settings: &UploadSettings, prices: &Prices) -> Self {
         let zones = Zones::of(sample, assumed.zones);
+        let typical = settings.interval + StoreProfile::for_prices(prices).put_and_get_latency(TYPICAL_OBJECT_BYTES);
+        let commit_latency = assumed.commit_latency_ms.map_or(typical, Duration::from_millis);
         let mut topics = Vec::new();
         let mut throttled_producers = Vec::new();
         let mut loads_by_leader = BTreeMap::<i32, Vec<PartitionLoad<'_>>>::new();
         for (name, topic) in &sample.topics {
             let (estimate, bytes_per_offset) = describe_topic(name, topic, assumed);
-            let throttled = find_throttled(name, topic, bytes_per_offset, assumed.commit_latency_ms);
+            let throttled = find_throttled(name, topic, bytes_per_offset, commit_latency);
             let stays_in_zone = assumed.rack_aware_producers && !estimate.has_keys;
             for partition in &topic.partitions {
                 let rate = partition.offsets_per_second * bytes_per_offset;
@@ -127,20 +136,32 @@ impl Prediction {
             throttled_producers.extend(throttled);
         }
 
-        let put_latency = Duration::from_millis(assumed.commit_latency_ms.into()) / PUT_LATENCY_DIVISOR;
-        for (leader, loads) in &loads_by_leader {
+        let mut bucket_rate = 0.0;
+        let mut weighted_latency = 0.0;
+        for loads in loads_by_leader.values() {
             let price = |is_tuned| {
                 let loads: Vec<_> = loads.iter().filter(|load| load.can_use_bucket(is_tuned)).collect();
-                bucket_price(&loads, &zones, *leader, put_latency, settings, prices)
+                bucket_price(&loads, &zones, settings, prices)
             };
             let unchanged = price(false);
             let tuned = price(true);
             for load in loads {
                 load.add_to(&mut topics[load.topic], unchanged, tuned, prices);
+                if let Some(price) = tuned.filter(|_| load.can_use_bucket(true)) {
+                    bucket_rate += load.rate;
+                    weighted_latency += load.rate * price.added_latency.as_secs_f64();
+                }
             }
         }
         topics.sort_by(|one, other| other.kafka.total_cmp(&one.kafka));
-        Self { zones: zones.count, has_assumed_zones: zones.is_assumed, topics, throttled_producers }
+        Self {
+            zones: zones.count,
+            has_assumed_zones: zones.is_assumed,
+            topics,
+            throttled_producers,
+            commit_latency,
+            added_latency: (bucket_rate > 0.0).then(|| Duration::from_secs_f64(weighted_latency / bucket_rate)),
+        }
     }
 }
 
@@ -192,8 +213,8 @@ fn describe_topic(name: &str, topic: &TopicSample, assumed: &AssumedArgs) -> (To
 }
 
 /// Applies the formula of "Configure the producers" in docs/TUNING.md to each producer in the batches that were read.
-fn find_throttled(name: &str, topic: &TopicSample, bytes_per_offset: f64, latency_ms: u32) -> Vec<ThrottledProducer> {
-    let capacity = |batch_bytes: f64| BATCHES_IN_FLIGHT * batch_bytes * 1000.0 / f64::from(latency_ms);
+fn find_throttled(name: &str, topic: &TopicSample, bytes_per_offset: f64, latency: Duration) -> Vec<ThrottledProducer> {
+    let capacity = |batch_bytes: f64| BATCHES_IN_FLIGHT * batch_bytes / latency.as_secs_f64();
     let mut throttled = Vec::new();
     for partition in topic.partitions.iter().filter(|partition| partition.batches.batches >= JUDGED_BATCHES_MIN) {
         for (&producer_id, producer) in &partition.batches.producers {
@@ -220,8 +241,6 @@ fn find_throttled(name: &str, topic: &TopicSample, bytes_per_offset: f64, latenc
 fn bucket_price(
     loads: &[&PartitionLoad<'_>],
     zones: &Zones,
-    leader: i32,
-    put_latency: Duration,
     settings: &UploadSettings,
     prices: &Prices,
 ) -> Option<BucketPrice> {
@@ -231,22 +250,26 @@ fn bucket_price(
     let sum = |of: fn(&PartitionLoad<'_>) -> f64| loads.iter().map(|load| of(load)).sum::<f64>();
     let rate = sum(|load| load.rate);
     let followers = (sum(|load| load.rate * (load.sample.replicas.len() - 1) as f64) / rate).round() as u32;
-    let brokers: BTreeSet<_> = loads.iter().flat_map(|load| &load.sample.replicas).collect();
     let workload = Workload {
         request_bytes: rate / sum(|load| load.rate / load.batch_bytes),
         partitions: saturating_count(loads.len()),
-        follower_brokers: saturating_count(brokers.len() - 1),
-        put_latency,
+        store: StoreProfile::for_prices(prices),
         ..Workload::new(rate, followers)
     };
-    let bucket = replication_costs(&workload.traffic(settings, prices), prices).total().remote_wal;
+    let traffic = workload.traffic(settings, prices);
+    let bucket = replication_costs(&traffic, prices).total().remote_wal;
     if bucket >= prices.cross_zone_per_month(sum(|load| load.cross_zone_replication)) {
         return None;
     }
     let clients =
         Clients { zones: zones.count, rack_aware_producers: false, consumer_groups: 0, rack_aware_consumers: false };
-    let relays = RelayEstimate::of(&workload, clients, zones.remote_brokers(leader), settings, prices);
-    Some(BucketPrice { replication: bucket / rate, relays: relays.bucket / rate })
+    // A broker relays to the leaders that it follows, and it follows as many as it has followers.
+    let relays = RelayEstimate::of(&workload, clients, followers, settings, prices);
+    Some(BucketPrice {
+        replication: bucket / rate,
+        relays: relays.bucket / rate,
+        added_latency: workload.added_latency(&traffic, settings),
+    })
 }
 
 fn saturating_count(count: usize) -> u32 {
@@ -279,11 +302,6 @@ impl Zones {
     fn remote_followers(&self, partition: &PartitionSample) -> usize {
         let leader_zone = self.by_broker.get(&partition.leader);
         self.of_replicas(partition).filter(|zone| Some(*zone) != leader_zone).count()
-    }
-
-    fn remote_brokers(&self, broker: i32) -> u32 {
-        let own_zone = self.by_broker.get(&broker);
-        saturating_count(self.by_broker.values().filter(|zone| Some(*zone) != own_zone).count())
     }
 
     fn spanned_by(&self, partition: &PartitionSample) -> u32 {

@@ -40,6 +40,8 @@ pub(super) struct EstimateReport {
     brokers: usize,
     zones: u32,
     pub total: Total,
+    /// How much longer a write with `acks=all` takes through the bucket, or `None` if no partition would use it.
+    pub added_latency_ms: Option<f64>,
     pub topics: Vec<TopicEstimate>,
     pub throttled_producers: Vec<ThrottledProducer>,
     /// What to change to reach [`Total::sakia_tuned`].
@@ -70,6 +72,10 @@ impl EstimateReport {
             sakia_tuned: sum(|topic| topic.sakia_tuned),
         };
         let (verdict, mut summary) = judge(&total);
+        if let Some(latency) = prediction.added_latency {
+            let latency = format::duration(latency);
+            summary += &format!(" The bucket would add about {latency} to a write with acks=all.");
+        }
         if !sample.warnings.is_empty() || prediction.topics.iter().any(|topic| topic.batch_bytes.is_none()) {
             summary += " Part of the cluster could not be observed, so read the warnings and assumptions first.";
         }
@@ -80,6 +86,7 @@ impl EstimateReport {
             brokers: sample.racks.len(),
             zones: prediction.zones,
             total,
+            added_latency_ms: prediction.added_latency.map(|latency| latency.as_secs_f64() * 1000.0),
             settings: settings(&prediction),
             assumptions: assumptions(&prediction, assumed, prices),
             warnings: sample.warnings.clone(),
@@ -246,8 +253,9 @@ fn assumptions(prediction: &Prediction, assumed: &AssumedArgs, prices: &Prices) 
         "Producers use acks=all, which takes {} ms through the bucket (--commit-latency-ms). Only idempotent producers \
          with batches below about 170 KiB are examined for throttling, in up to 1 MiB of a partition. They have five \
          batches in flight, as the Java client does, of the largest size seen or at least 16 KiB.",
-        assumed.commit_latency_ms
+        prediction.commit_latency.as_millis()
     ));
+    lines.push("Sakia places the replicas, so that all partitions of a leader have the same followers.".to_owned());
     lines.push("Topics and groups that this user may not describe are not counted.".to_owned());
     lines.push("Machines, disks, tiered storage, internal topics and protocol overhead are not counted.".to_owned());
     lines.push(format!("Prices: {}", prices.source));

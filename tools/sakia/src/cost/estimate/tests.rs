@@ -71,6 +71,40 @@ fn busy_cluster_pays_and_saves_more_with_relays() {
 }
 
 #[test]
+fn scattered_followers_of_ninety_brokers_are_priced_with_the_placement_of_sakia() {
+    // Each broker leads 30 partitions, whose followers are on up to `spread` brokers in each other zone.
+    let cost_per_broker = |brokers: i32, spread: i32| {
+        let mut cluster = three_zones(MB);
+        let template = partitions(&mut cluster).remove(0);
+        let partition = |index: i32| {
+            let leader = index % brokers;
+            let shift = index / brokers % spread * 3;
+            let replicas = vec![leader, (leader + shift + 1) % brokers, (leader + shift + 2) % brokers];
+            let batches = BatchSample { batches: 10, bytes: 160_000.0, offsets: 160.0, ..BatchSample::default() };
+            PartitionSample { index, leader, replicas, batches, offsets_per_second: template.offsets_per_second }
+        };
+        *partitions(&mut cluster) = (0..30 * brokers).map(partition).collect();
+        cluster.racks = (0..brokers).map(|id| (id, Some(format!("az{}", id % 3)))).collect();
+        let total = estimate(&cluster, &[]).total;
+        [total.kafka, total.sakia, total.sakia_tuned].map(|dollars| (dollars / f64::from(brokers)).round())
+    };
+    let [kafka, sakia, tuned] = cost_per_broker(90, 30);
+    assert_eq!([kafka, sakia, tuned], cost_per_broker(3, 1));
+    assert!(tuned < sakia && sakia < 0.6 * kafka);
+}
+
+#[test]
+fn added_latency_of_the_store_is_shown_beside_the_saving() {
+    for (store, expected_ms) in [("--store=s3-express", 12.0..27.0), ("--store=s3", 90.0..160.0)] {
+        let report = estimate(&three_zones(30.0 * MB), &[store]);
+        let latency_ms = json!(report)["added_latency_ms"].as_f64().unwrap();
+        assert!(expected_ms.contains(&latency_ms), "{store}: {latency_ms}");
+        assert!(report.to_html().unwrap().contains("The bucket would add about"));
+    }
+    assert_eq!(estimate(&three_zones(MB), &[]).added_latency_ms, None);
+}
+
+#[test]
 fn sakia_does_not_pay_with_little_traffic_one_zone_or_free_traffic() {
     let cases = [
         (three_zones(MB), &[][..]),
@@ -103,7 +137,7 @@ fn throttled_producer_saves_nothing_until_its_batches_grow() {
     assert!((report.total.sakia - report.total.kafka).abs() < 1e-6);
     assert!(report.settings[0].starts_with("Set batch.size=262144 on the producers of orders"));
 
-    // The bucket carries 3.3 MB/s of each.
+    // The bucket carries 3 MB/s of each.
     let report = with_producers(10);
     assert_eq!((report.verdict, report.throttled_producers.len()), (Verdict::Pays, 0));
 }

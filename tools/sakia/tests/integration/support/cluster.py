@@ -46,7 +46,8 @@ class CommandError(Exception):
 
 def aws_variables(credentials=CREDENTIALS):
     access_key, secret_key = credentials
-    return {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key}
+    # Some tests reach their bucket by a host name or in a network namespace, which the user's proxy cannot.
+    return {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, "NO_PROXY": "*"}
 
 
 def s3_url(port, prefix):

@@ -47,7 +47,7 @@ def child_environment(variables=None):
     prefixes = ("KAFKA_", "SAKIA_", "CLUSTER_ID", "AWS_", "AZURE_", "RUST_")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
     # No test may use the profiles of the person who runs it.
-    return {**inherited, "XDG_CONFIG_HOME": "/nonexistent", **(variables or {})}
+    return {**inherited, "XDG_CONFIG_HOME": "/nonexistent", "AWS_CONFIG_FILE": "/dev/null", **(variables or {})}
 
 
 def data_root(prefer_memory):

@@ -16,7 +16,7 @@ REQUEST_METRICS = {
 }
 # The `purpose` label of each kind of request under steady load, when no broker starts or recovers.
 STEADY_STATE_PURPOSES = {"put": "wal", "get": "follower", "delete": "gc", "list": "gc"}
-# A broker that has been idle for ten seconds keeps its connection to the store open with a GET.
+# A broker that has been idle for four seconds keeps its connection to the store open with a GET.
 KEEPALIVE_PURPOSE = "warm"
 FALLBACKS = "sakia_wal_fallbacks_total"
 

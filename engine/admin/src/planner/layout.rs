@@ -127,6 +127,23 @@ impl<'a> Layout<'a> {
         changed.map(|partition| Move { partition, replicas: self.ids(partition).collect() }).collect()
     }
 
+    pub(super) fn has_same_replicas(&self, other: &Self) -> bool {
+        self.replicas == other.replicas
+    }
+
+    /// Returns the size of the replicas that `earlier` does not have, as a share of all. Each counts at least a byte.
+    pub(super) fn share_copied_since(&self, earlier: &Self) -> f64 {
+        let mut copied = 0.0;
+        let mut total = 0.0;
+        for (at, partition) in self.cluster.partitions.iter().enumerate() {
+            let bytes = partition.bytes.max(1) as f64;
+            let added = self.replicas[at].iter().filter(|broker| !earlier.replicas[at].contains(broker));
+            copied += bytes * added.count() as f64;
+            total += bytes * self.replicas[at].len() as f64;
+        }
+        copied / f64::max(total, 1.0)
+    }
+
     /// Excludes the partitions that have not moved so far from all later steps.
     pub(super) fn pin_unchanged(&mut self) {
         self.pinned = (0..self.replicas.len()).map(|partition| !self.is_changed(partition)).collect();
@@ -152,6 +169,10 @@ impl<'a> Layout<'a> {
         self.cluster.brokers[broker].role
     }
 
+    pub(super) fn rack(&self, broker: usize) -> usize {
+        self.racks[broker]
+    }
+
     pub(super) fn class(&self, partition: usize) -> Class {
         self.classes[partition]
     }
@@ -168,6 +189,13 @@ impl<'a> Layout<'a> {
     pub(super) fn mean(&self, class: Class, measure: impl Fn(&Share) -> u64) -> u64 {
         let total: u64 = self.targets.iter().map(|&broker| measure(self.share(broker, class))).sum();
         total / u64::from_usize(self.targets.len()).max(1)
+    }
+
+    /// Returns the mean weight of the targets that are in the rack of one of these two targets.
+    pub(super) fn mean_in_racks_of(&self, brokers: [usize; 2], class: Class) -> u64 {
+        let peers = self.targets.iter().filter(|&&peer| self.count_in_rack(&brokers, peer, None) > 0);
+        let total: u64 = peers.clone().map(|&peer| self.share(peer, class).weight).sum();
+        total / u64::from_usize(peers.count())
     }
 
     /// Returns how many of `replicas`, other than `except`, are in the rack of `broker`.

@@ -1,10 +1,11 @@
 //! Plans the reassignments that balance a cluster, empty a broker or resize a topic. This module performs no I/O.
 //!
-//! A plan is the result of up to three steps on a [`Layout`]:
+//! A plan is the result of up to three steps on a `Layout`:
 //!
 //! 1. `repair` moves replicas off drained brokers, into preferred racks and out of racks that hold too many.
 //! 2. `balance` evens out replicas and then leaders, without undoing a repair.
-//! 3. `followers` gives each leader fewer follower brokers, if that saves a substantial share of the GET requests.
+//! 3. `followers` balances a second time by moving whole partitions, which leaves each leader with fewer follower
+//!    brokers. It takes that result instead if the downloads that it saves are worth the data that it moves.
 //!
 //! Each step depends only on the layout that it is given, and runs until it finds nothing more to do. Plans are
 //! therefore deterministic, and the plan for the result of a plan is empty.
@@ -16,17 +17,19 @@ mod repair;
 #[cfg(test)]
 mod tests;
 
+use sakia_metadata::replica_sets::FanOut;
+
 use layout::Layout;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cluster {
+pub struct Cluster {
     /// The brokers, ordered by ID. Every replica is on one of them.
     pub brokers: Vec<Broker>,
     pub partitions: Vec<Partition>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Broker {
+pub struct Broker {
     pub id: i32,
     /// Brokers without a rack count as one rack.
     pub rack: Option<String>,
@@ -35,7 +38,7 @@ pub(super) struct Broker {
 
 /// What a plan may do with a broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Role {
+pub enum Role {
     /// The broker may gain and lose replicas.
     Target,
     /// The broker keeps its replicas and gains none.
@@ -45,7 +48,7 @@ pub(super) enum Role {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Partition {
+pub struct Partition {
     pub topic: String,
     pub index: i32,
     /// The IDs of the brokers, with the preferred leader first.
@@ -62,7 +65,7 @@ pub(super) struct Partition {
 
 /// The new replicas of one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Move {
+pub struct Move {
     /// The position in [`Cluster::partitions`].
     pub partition: usize,
     pub replicas: Vec<i32>,
@@ -70,25 +73,21 @@ pub(super) struct Move {
 
 /// A partition needs a replica on another broker, but every usable broker already has one.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct TooFewBrokers {
+pub struct TooFewBrokers {
     /// The position in [`Cluster::partitions`].
     pub partition: usize,
 }
 
 /// Returns the moves that balance the cluster. Replicas on drained brokers move if there is a broker for them.
-pub(super) fn rebalance(cluster: &Cluster) -> Vec<Move> {
+pub fn rebalance(cluster: &Cluster) -> Vec<Move> {
     let mut layout = Layout::new(cluster);
     repair::drain_brokers(&mut layout);
     repair::follow_racks(&mut layout);
-    balance::even_out(&mut layout);
-    while let Some(consolidated) = followers::consolidate(&layout) {
-        layout = consolidated;
-    }
-    layout.moves()
+    followers::even_out(layout).moves()
 }
 
 /// Returns the moves that empty the drained brokers. No other replica moves, and pinned partitions stay.
-pub(super) fn drain(cluster: &Cluster) -> Result<Vec<Move>, TooFewBrokers> {
+pub fn drain(cluster: &Cluster) -> Result<Vec<Move>, TooFewBrokers> {
     let mut layout = Layout::new(cluster);
     if let Some(partition) = repair::drain_brokers(&mut layout) {
         return Err(TooFewBrokers { partition });
@@ -99,7 +98,7 @@ pub(super) fn drain(cluster: &Cluster) -> Result<Vec<Move>, TooFewBrokers> {
 }
 
 /// Returns the moves that give each partition of `topic` `factor` replicas. They only add or only remove replicas.
-pub(super) fn resize(cluster: &Cluster, topic: &str, factor: usize) -> Result<Vec<Move>, TooFewBrokers> {
+pub fn resize(cluster: &Cluster, topic: &str, factor: usize) -> Result<Vec<Move>, TooFewBrokers> {
     let mut layout = Layout::new(cluster);
     match repair::resize(&mut layout, topic, factor) {
         Some(partition) => Err(TooFewBrokers { partition }),
@@ -108,8 +107,14 @@ pub(super) fn resize(cluster: &Cluster, topic: &str, factor: usize) -> Result<Ve
 }
 
 impl Cluster {
+    /// Returns the fan-out of the partitions that use the remote WAL, or `None` if none of them has a follower.
+    pub fn fan_out(&self) -> Option<FanOut> {
+        let partitions = self.partitions.iter().filter(|partition| partition.uses_remote_wal);
+        FanOut::of(partitions.map(|partition| &partition.replicas[..]))
+    }
+
     /// Returns the cluster as it is after `moves`.
-    pub(super) fn after(&self, moves: &[Move]) -> Self {
+    pub fn after(&self, moves: &[Move]) -> Self {
         let mut cluster = self.clone();
         for Move { partition, replicas } in moves {
             cluster.partitions[*partition].replicas.clone_from(replicas);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_io::sim::World;
+use sakia_metadata::replica_sets::replica_sets;
 use usize_cast::{FromUsize, IntoUsize};
 
 use super::*;
@@ -101,6 +102,85 @@ fn new_brokers_get_their_share_and_little_else_moves() {
         assert!(moved * 10 <= needed * 15, "{racks}: {moved} bytes move, but {needed} would be enough");
         assert_eq!(links(&after), racks.len() * 2, "{racks}: each leader should have two follower brokers");
     }
+}
+
+/// Adds a topic to the first `count` brokers as the controller does, which keeps the existing links.
+fn place_topic(cluster: &mut Cluster, count: usize, partitions: i32, replication: usize, bytes: u64) {
+    let layout = Layout::new(cluster);
+    let racks = Vec::from_iter((0..count).map(|broker| layout.rack(broker)));
+    let sets = replica_sets(&racks, &Vec::from_iter(0..count), replication, |leader, to| layout.link(leader, to));
+    let first = cluster.partitions.len();
+    add_topic(cluster, "orders", partitions, bytes, |index| {
+        let set = &sets[(first + usize::try_from(index).unwrap()) % count];
+        set.iter().map(|&broker| i32::try_from(broker).unwrap()).collect()
+    });
+}
+
+/// Rebalances the cluster, and returns the share of the data that has moved and the resulting fan-out.
+fn apply_plan(cluster: &mut Cluster) -> (f64, f64) {
+    let moves = rebalance(cluster);
+    let moved = moved_bytes(cluster, &moves) as f64 / bytes(cluster).iter().sum::<u64>() as f64;
+    *cluster = cluster.after(&moves);
+    (moved, cluster.fan_out().unwrap().mean)
+}
+
+/// Checks the growth to `count` brokers by one broker in each of three racks, and the removal of three others.
+fn check_growth_and_removal(count: usize, partitions: i32) {
+    let ideal = 3.0 / count as f64;
+    for (factors, lowest) in [([3, 3], 2.0), ([2, 2], 1.0), ([3, 2], 2.0)] {
+        let mut cluster = brokers(&"abc".repeat(count / 3));
+        for factor in factors {
+            place_topic(&mut cluster, count - 3, partitions / 2, factor, GIB);
+        }
+        let (moved, fan_out) = apply_plan(&mut cluster);
+        assert!(moved <= ideal * 1.1 && fan_out == lowest, "{factors:?}: {moved} moved, fan-out {fan_out}");
+        assert_even(&bytes(&cluster));
+        assert_even(&leaders(&cluster));
+
+        for broker in [0, 4, 8] {
+            cluster.brokers[broker].role = Role::Drain;
+        }
+        cluster = cluster.after(&drain(&cluster).unwrap());
+        let (moved, fan_out) = apply_plan(&mut cluster);
+        assert!(moved <= ideal * 2.0 && fan_out == lowest, "{factors:?}: {moved} moved, fan-out {fan_out}");
+    }
+}
+
+#[test]
+fn growth_and_removal_keep_the_lowest_fan_out() {
+    check_growth_and_removal(15, 900);
+}
+
+#[test]
+#[ignore = "slow"]
+fn growth_to_ninety_brokers_and_removal_keep_the_lowest_fan_out() {
+    check_growth_and_removal(90, 20_000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn stepwise_growth_with_new_topics_of_different_sizes_moves_little_more_than_the_share_of_the_new_brokers() {
+    let mut cluster = Cluster::default();
+    for count in (6..=90).step_by(3) {
+        cluster.brokers = brokers(&"abc".repeat(count / 3)).brokers;
+        for size in 1..=3 {
+            place_topic(&mut cluster, count, 230, 3, size * size * GIB);
+        }
+        assert_eq!(cluster.fan_out().unwrap().mean, 2.0);
+        let (moved, fan_out) = apply_plan(&mut cluster);
+        assert!(moved <= 1.3 * 3.0 / count as f64 && fan_out == 2.0, "{count}: {moved} moved, fan-out {fan_out}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn racks_of_different_sizes_cost_about_one_more_follower_broker() {
+    let mut cluster = brokers(&("abc".repeat(25) + "ababababaaaa"));
+    place_topic(&mut cluster, 87, 20_000, 3, GIB);
+    let (_, fan_out) = apply_plan(&mut cluster);
+    assert!(fan_out < 3.2, "{fan_out}");
+    let in_last_rack = bytes(&cluster).into_iter().skip(2).step_by(3).take(25);
+    assert_even(&Vec::from_iter(in_last_rack));
 }
 
 #[test]

@@ -83,6 +83,10 @@ fn shift_replicas_to(layout: &mut Layout<'_>, step: Step, to: usize) -> bool {
     }
     let partitions = layout.share(from, class).partitions.iter().copied();
     let movable = partitions.filter(|&at| narrows(gap, layout.weight(at)) && can_move(layout, at, from, to));
+    // Each pair of brokers can add a link, so a pair goes on until one of the two has passed the mean of their racks.
+    let level = layout.mean_in_racks_of([from, to], class);
+    let surplus = layout.share(from, class).weight.saturating_sub(level);
+    let amount = amount + surplus.min(level.saturating_sub(layout.share(to, class).weight));
     let mut moved = 0;
     for (partition, replicas) in cheapest_first(layout, movable.map(|at| (at, layout.replacing(at, from, to)))) {
         let weight = layout.weight(partition);
@@ -163,13 +167,16 @@ fn leader_transfers(layout: &Layout<'_>, class: Class, from: usize) -> impl Iter
 /// Changes with the same result stay together, because the first of them pays for all. Among those, large partitions
 /// come first, and equal ones are scattered so that every topic contributes in proportion to its partitions.
 fn cheapest_first(layout: &Layout<'_>, changes: impl Iterator<Item = (usize, Vec<usize>)>) -> Vec<(usize, Vec<usize>)> {
-    /// 2^64 divided by the golden ratio. Its multiples are spread evenly over the range of `u64`.
-    const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut changes: Vec<_> = changes.collect();
     changes.sort_by_cached_key(|(partition, replicas)| {
         let result = (replicas[0], replicas.iter().sum::<usize>());
-        let scattered = u64::from_usize(*partition).wrapping_mul(SCATTER);
-        (layout.new_links(*partition, replicas), result, Reverse(layout.weight(*partition)), scattered)
+        (layout.new_links(*partition, replicas), result, Reverse(layout.weight(*partition)), scatter(*partition))
     });
     changes
+}
+
+/// Returns a sort key under which neighboring partitions are far apart.
+pub(super) fn scatter(partition: usize) -> u64 {
+    // This is 2^64 divided by the golden ratio. Its multiples are spread evenly over the range of `u64`.
+    u64::from_usize(partition).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
