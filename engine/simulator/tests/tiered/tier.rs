@@ -16,6 +16,7 @@ use sakia_protocol::list_offsets::{
 };
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::{StatusClass, Verb};
+use sakia_remote::owner::{decode_renewed_marker, encode_renewed_marker};
 use sakia_remote::tiered::event::{PartitionDeleteState, decode};
 use sakia_remote::tiered::{RemoteLogEvent, TIER_METADATA_TOPIC};
 use sakia_store::simulated::Availability;
@@ -685,7 +686,17 @@ fn orphaned_objects_are_deleted_by_object_store_age() {
         node.machine.clock().jump_ms(8 * 24 * 3_600_000);
     }
     assert_eq!(rescan(&mut fixture), [true, true], "broker clocks alone must not expire objects");
-    fixture.cluster.tier.age(Duration::from_hours(8 * 24));
+    let tier = fixture.cluster.tier.clone();
+    let aging = async move {
+        // The jump of the clocks has renewed the ownership marker, whose contents now hold the time of the claim.
+        for key in tier.keys() {
+            if let Some(created_ms) = tier.object(&key).and_then(|contents| decode_renewed_marker(&contents)) {
+                tier.overwrite(&key, encode_renewed_marker(created_ms - 8 * 24 * 3_600_000));
+            }
+        }
+        tier.age(Duration::from_hours(8 * 24));
+    };
+    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, aging).expect("this does not wait");
     assert_eq!(rescan(&mut fixture), [false, false]);
     fixture.finish();
 }
