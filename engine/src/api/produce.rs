@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{OneshotReceiver, oneshot};
+use sakia_io::{OneshotReceiver, maybe_yield, oneshot};
 use sakia_log::AppendOrigin;
 use sakia_metadata::image::WalAck;
 use sakia_network::connection::{LocalFuture, Request, Response};
@@ -345,6 +345,8 @@ async fn admit(context: &ApiContext, request: &Request) -> Result<ProduceView, W
     // A large view is not kept during the wait, because no budget covers it yet.
     recycle(context, view);
     request.reserve_memory(bytes).await;
+    // The reservation may not have waited, and decoding a frame of empty entries twice would stall the shard.
+    maybe_yield().await;
     decode(context, request).await
 }
 
