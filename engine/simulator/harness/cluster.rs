@@ -18,7 +18,7 @@ use sakia_engine::server::{
 use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
 use sakia_metadata::store_capability::ObjectAckSupport;
-use sakia_metrics::Registry;
+use sakia_metrics::{Format, Registry};
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::KeySpace;
@@ -572,7 +572,9 @@ impl Node {
     /// Like [`Self::metric`], for values of any type.
     pub fn parsed_metric<T: FromStr + Sum>(&self, name: &str, label: &str) -> T {
         let mut output = String::new();
-        self.registry.render(&mut output);
+        // The series of a histogram or a summary add a suffix to the name of their family.
+        let mut scrape = self.registry.scrape_selected(Format::Prometheus, |family| name.starts_with(family));
+        while scrape.write(&mut output) {}
         let series = output.lines().filter(|line| {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])) && line.contains(label)
         });

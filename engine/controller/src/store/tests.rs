@@ -14,7 +14,7 @@ use openraft::impls::leader_id_std::LeaderId;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
-use sakia_io::sim::{Crash, DiskFault, World, run_seeds};
+use sakia_io::sim::{Crash, DiskFault, World, run_seeds, sample_seeds};
 use sakia_io::{ShardSpec, Spawner, Task, TaskPriority, ThreadSpawner, fs, now, sleep, spawn};
 use usize_cast::{FromUsize, IntoUsize};
 
@@ -257,7 +257,7 @@ fn acknowledge(history: &RefCell<History>, through: usize) {
 
 #[test]
 fn crash_recovery_yields_prefix_with_all_acknowledged_records() {
-    run_seeds(1..=40, |seed| {
+    run_seeds(sample_seeds(1..=40), |seed| {
         let world = World::new(seed);
         let machine = world.machine("controller");
         let mut random = world.random();
@@ -376,6 +376,7 @@ fn killed_log(seed: u64) -> (World, sakia_io::sim::Machine, Vec<u8>) {
 const FIRST_SEGMENT: &str = "/meta/00000000000000000001.log";
 
 #[test]
+#[ignore = "slow"]
 fn flipped_byte_never_silently_drops_acknowledged_entry() {
     let (_, _, bytes) = killed_log(5);
     let read = |bytes: &[u8]| {

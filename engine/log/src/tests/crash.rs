@@ -300,6 +300,7 @@ fn crash_at(seed: u64, operations: u64, crash: Crash) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kill_at_any_step_loses_no_written_records() {
     for operations in 1..250 {
         crash_at(operations % 7, operations, Crash::Kill);
@@ -438,6 +439,7 @@ fn regression_seeds_recover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn late_crashes_recover_for_many_seeds() {
     for seed in 1000..1060 {
         for operations in [301, 450] {

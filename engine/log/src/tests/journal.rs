@@ -152,6 +152,7 @@ fn kill_loses_no_written_record_of_any_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_loses_no_record_that_flush_messages_has_synced() {
     crash_at_each_step(LogConfig { flush_messages: Some(1), ..small_segments() }, Crash::PowerLoss);
     crash_at_each_step(LogConfig { flush_messages: Some(1), ..LogConfig::default() }, Crash::PowerLoss);

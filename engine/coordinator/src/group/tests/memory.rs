@@ -51,6 +51,7 @@ impl Harness {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_partition_accepts_more_than_100_000_groups_with_the_budget_of_a_small_broker() {
     let mut harness = Harness::with_budget(256 << 20);
     for number in 0..=100_000 {

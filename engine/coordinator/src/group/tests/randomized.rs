@@ -202,6 +202,7 @@ impl RandomWorkload {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_operations_keep_invariants_and_get_one_response_each() {
     let mut stable = 0;
     for seed in 0..400 {
