@@ -7,7 +7,7 @@ use crate::cost::MONTH_SECONDS;
 /// How long a new Google Cloud Storage bucket keeps deleted objects.
 const DEFAULT_SOFT_DELETE: Duration = Duration::from_hours(7 * 24);
 
-/// What a store has revealed about its bucket. The default stands for a store that reveals nothing.
+/// What a store has revealed about its bucket. The default describes a store that reveals nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct BucketSettings {
     /// Why deleted objects are still billed, or `None` if they are not.
@@ -23,7 +23,7 @@ pub enum KeepsDeleted {
     Versioning,
     /// They can be restored for this long.
     SoftDelete(Duration),
-    /// The broker may not read the settings of a GCS bucket, so it assumes the default soft delete.
+    /// The broker is denied access to the settings of a GCS bucket, so it assumes the default soft delete.
     AssumedSoftDelete,
 }
 

@@ -52,8 +52,9 @@ pub const BUCKETS_MAX: usize = 16;
 /// The maximum number of keys in one delete request, as imposed by S3.
 pub const DELETE_KEYS_MAX: usize = 1000;
 
-/// The number of concurrent delete requests per call, for stores that delete only one key per request.
-pub const CONCURRENT_DELETES_MAX: usize = 16;
+/// The number of concurrent delete requests per call, for stores that delete only one key per request. A broker can
+/// have as many uploads in flight, and its deletions must keep up with them.
+pub const CONCURRENT_DELETES_MAX: usize = 64;
 
 /// The maximum number of keys in one page of a listing, as imposed by S3.
 pub const LIST_KEYS_MAX: usize = 1000;

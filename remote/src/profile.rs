@@ -90,6 +90,9 @@ impl StoreProfile {
         faults: Some(FAULTS),
     };
 
+    /// An ideal store that is about as fast as S3 Express is for small objects.
+    pub const IDEAL: Self = Self::ideal(Duration::from_millis(5), Duration::from_millis(4));
+
     /// The profiles of real stores. Each has the name of its price list.
     pub const NAMED: [(&str, Self); 3] =
         [("s3-express", Self::S3_EXPRESS), ("s3", Self::S3_STANDARD), ("gcs", Self::GCS)];
@@ -233,7 +236,7 @@ mod tests {
         assert_eq!(quantiles(StoreProfile::S3_STANDARD, Verb::Put, 50_000)[0], 30);
         assert_eq!(quantiles(StoreProfile::S3_EXPRESS, Verb::Get, 8 << 20)[0], 22);
         assert_eq!(quantiles(StoreProfile::S3_EXPRESS.slowed(3), Verb::Get, 8 << 20)[0], 66);
-        let ideal = StoreProfile::ideal(Duration::from_millis(5), Duration::from_millis(4));
+        let ideal = StoreProfile::IDEAL;
         assert_eq!(quantiles(ideal, Verb::Put, 8 << 20), [5; 3]);
     }
 

@@ -76,7 +76,7 @@ pub use security::is_security_key;
 pub use startup::{ConfigProblem, Severity, check_config, check_keys};
 pub use throttled_replicas::ThrottledReplicas;
 pub use tiered::{CONCURRENT_COPIES_MAX, QuotaConfig, TieredStorageConfig};
-pub use topic::{LocalRetention, RetentionLimits, TopicConfig};
+pub use topic::{LocalRetention, RetentionLimits, TopicConfig, uses_remote_wal};
 pub use values::{ConfigError, ConfigValues, ConfigWarning};
 pub use voters::{ControllerAddress, QuorumConfig, Voter};
 pub use wal::{PUTS_IN_FLIGHT_MAX, WalConfig};

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_metadata::image::WalAck;
+use sakia_metadata::image::{Image, TopicImage, WalAck};
 use sakia_protocol::batch::{Compression, TimestampType};
 
+use crate::internal_topics::is_internal;
 use crate::keys::Effect;
 use crate::values::{Value, first_error, invalid, require_key, validate_value};
 use crate::{
@@ -18,6 +19,16 @@ const SEGMENTS_PER_RETENTION: u32 = 6;
 
 /// The shortest roll interval that [`TopicConfig::with_retention`] uses.
 const MIN_SEGMENT_AGE: Duration = Duration::from_secs(1);
+
+/// Returns whether the followers of `topic` replicate through the remote WAL, on brokers that have one.
+///
+/// `static_default` is the value of `log.remote.wal.storage.enable` in the config file, which the image does not have.
+pub fn uses_remote_wal(image: &Image, topic: &TopicImage, static_default: bool) -> bool {
+    let configured = topic.configs.get("remote.wal.storage.enable").map(String::as_str);
+    let configured = configured.or_else(|| image.topic_config(topic, "log.remote.wal.storage.enable"));
+    let is_enabled = configured.map_or(static_default, |value| value.trim().eq_ignore_ascii_case("true"));
+    !is_internal(&topic.name) && (is_enabled || topic.wal_ack() == WalAck::Object)
+}
 
 /// A limit on the age or size of the data that a tiered topic keeps on local disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

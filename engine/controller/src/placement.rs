@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use sakia_config::internal_topics::is_internal;
+use sakia_config::uses_remote_wal;
 use sakia_metadata::image::{BrokerImage, Configs, Image};
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_metadata::replica_sets::replica_sets;
@@ -126,11 +126,12 @@ fn alternate_racks(image: &Image, predicate: impl Fn(&BrokerImage) -> bool) -> V
 /// Returns for each broker of `ring` the replicas of the partitions that it leads, starting with itself.
 fn choose_sets(image: &Image, ring: &[Candidate], replication: usize) -> Vec<Vec<Candidate>> {
     let mut links = vec![vec![0; ring.len()]; ring.len()];
-    // Otherwise there is no choice of followers.
+    // Reading all partitions is needless if a set has no followers, or has every broker.
     if 1 < replication && replication < ring.len() {
         let positions: BTreeMap<BrokerId, usize> = ring.iter().map(|broker| broker.id).zip(0..).collect();
-        // Internal topics do not use the remote WAL.
-        for partition in image.topics().filter(|topic| !is_internal(&topic.name)).flat_map(|topic| &topic.partitions) {
+        // A default in the config files is not known here. Counting too many topics only weakens the preference.
+        let topics = image.topics().filter(|topic| uses_remote_wal(image, topic, true));
+        for partition in topics.flat_map(|topic| &topic.partitions) {
             let mut replicas = partition.target_replicas().iter().map(|id| positions.get(id));
             if let Some(&leader) = replicas.next().flatten() {
                 replicas.flatten().for_each(|&follower| links[leader][follower] += 1);
@@ -152,14 +153,13 @@ fn remainder(seed: u64, divisor: usize) -> usize {
 mod tests {
     use std::collections::BTreeSet;
 
-    use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, Uuid};
+    use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 
     use super::*;
+    use crate::election::{Brokers, initial_partition_state};
     use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS};
     use sakia_metadata::event::{BrokerRegistered, TopicCreated};
-    use sakia_metadata::image::{
-        BrokerState, ConfigResource, FeatureRange, LeaderRecovery, PartitionImage, TopicImage, WalAck,
-    };
+    use sakia_metadata::image::{BrokerState, ConfigResource, FeatureRange, TopicImage, WalAck};
     use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
     use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
     use sakia_metadata::replica_sets::FanOut;
@@ -271,24 +271,11 @@ mod tests {
     }
 
     fn create_topic(image: &mut Image, number: u8, placed: Vec<Vec<BrokerId>>) {
-        let partition = |replicas| PartitionImage {
-            replicas,
-            isr: Vec::new(),
-            elr: Vec::new(),
-            last_known_leader: None,
-            leader: None,
-            leader_epoch: LeaderEpoch::new(0),
-            partition_epoch: PartitionEpoch::new(0),
-            recovery: LeaderRecovery::Recovered,
-            wiped_replicas: Vec::new(),
-            offline_replicas: Vec::new(),
-            crashed_replicas: Vec::new(),
-            awaited_log_dirs: Vec::new(),
-            wal_epochs: Vec::new(),
-            wal_ack: WalAck::Replica,
-            log_start: Offset::ZERO,
-            reassignment: None,
-        };
+        let configs = Configs::new();
+        let ranking = LeaderRanking::new(image, &configs);
+        let brokers = Brokers::current(image);
+        let partition =
+            |replicas: Vec<BrokerId>| initial_partition_state(&replicas, WalAck::Replica, ranking, &brokers).unwrap();
         let topic = TopicImage {
             id: TopicId::from_bytes([number; 16]),
             name: format!("topic{number}"),

@@ -118,10 +118,13 @@ impl<S: Fn(usize, usize) -> usize> FollowerChoice<'_, S> {
         counts.range(fewest + 2..).rev().find_map(|&count| self.find_chain_from(count))
     }
 
-    /// Finds the chain from any broker that follows `count` leaders which gives up the least strength, with Dijkstra's
-    /// algorithm. By passing through other brokers, a chain can use existing links where one step would need a new one.
+    /// Finds the cheapest chain from a broker that follows `count` leaders to one that follows at least two fewer.
+    ///
+    /// This is Dijkstra's algorithm on the brokers, with an edge from `old` to `new` if `new` can replace `old` in some
+    /// set. By passing through other brokers, a chain can use existing links where one step would need a new one.
     fn find_chain_from(&self, count: usize) -> Option<Vec<Replacement>> {
-        // A cost is the strength that is given up, and then the number of replacements.
+        // The cost of the best known chain to each broker is a pair `(lost, steps)`. `lost` adds up by how much each
+        // new link is weaker than the one that it replaces. `steps` counts the replacements, and only breaks ties.
         let mut costs: Vec<_> = self.followed.iter().map(|sets| (sets.len() == count).then_some((0, 0))).collect();
         let mut reached_by: Vec<Option<Replacement>> = vec![None; self.racks.len()];
         let mut unvisited: Vec<usize> = (0..self.racks.len()).collect();

@@ -2,7 +2,8 @@
 //! nothing yet, or an error.
 //!
 //! This module performs no I/O. A fetch passes through [`check_fetch`], `LeaderState::on_follower_fetch` and [`plan`],
-//! which runs again each time a delayed fetch wakes up. `LeaderState::on_response_sent` then records the response.
+//! which runs again each time a delayed fetch wakes up. [`early_references`] may add to the plan, and
+//! `LeaderState::on_response_sent` then records the response.
 //!
 //! A response carries either references or batches for a partition, never both (R9), and R12 decides which. Only slices
 //! of the current leader epoch are sent as references, because they are certain to be in the leader's log and the
@@ -175,9 +176,8 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
     let fetch = fetch.fetch();
     let written_offset = context.leader.written_offset();
     let Some(progress) = context.follower else { return FetchPlan::Empty { until: None } };
-    let is_compacted = fetch.fetch_offset < context.compacted_end;
-    let upload = if fetch.wants == FetchPreference::References && !is_compacted { context.upload } else { None };
-    let Some(upload) = upload else {
+    let Some(upload) = context.upload.filter(|_| accepts_references(fetch, context)) else {
+        let is_compacted = fetch.fetch_offset < context.compacted_end;
         let reason = if is_compacted { FallbackReason::Compacted } else { FallbackReason::NoReferences };
         return match sent_status(fetch.fetch_offset, progress, context) {
             // The follower fetched again before writing the previous batches. Resending them would double the traffic.
@@ -212,7 +212,7 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
     let mut slices = slices.take(context.in_flight_limit.slices).peekable();
     if slices.peek().is_some() {
         let due = slices.take_while(|slice| read_ahead_limit.allows(slice.object.sequence));
-        let admitted = budget.admit(due, context.bytes_max, context.partition_bytes_max);
+        let admitted = budget.admit(due, context);
         // Slices beyond the read-ahead limit or the response budget are left for the next fetch.
         return if admitted.is_empty() { FetchPlan::Empty { until } } else { FetchPlan::References(admitted) };
     }
@@ -222,6 +222,55 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
         return FetchPlan::Empty { until };
     }
     without_references(from, upload, context)
+}
+
+/// Returns the references that a response with `plan` carries for contiguous slices, leaving out those that the
+/// follower has received early.
+pub fn contiguous_references(plan: &FetchPlan, context: FetchPlanContext<'_>) -> Vec<IndexedSlice> {
+    let (FetchPlan::References(slices), Some(progress)) = (plan, context.follower) else { return Vec::new() };
+    slices.iter().filter(|slice| !progress.was_referenced_early(slice.base)).copied().collect()
+}
+
+/// Returns the slices to reference in addition to `plan`, and charges them to `budget`: those whose uploads have
+/// overtaken an earlier one (R9).
+///
+/// The follower downloads them while the earlier upload is still in flight. It also downloads each object only once,
+/// although some of its partitions can append their slices later than others (R26).
+pub fn early_references(
+    fetch: &CheckedFetch,
+    plan: &FetchPlan,
+    context: FetchPlanContext<'_>,
+    budget: &mut ResponseBudget,
+) -> Vec<IndexedSlice> {
+    let fetch = fetch.fetch();
+    let upload = context.upload.filter(|upload| upload.has_finished_early());
+    let (Some(upload), Some(progress)) = (upload, context.follower) else { return Vec::new() };
+    let is_direct = matches!(plan, FetchPlan::Direct { .. })
+        || progress.in_flight().is_some_and(|in_flight| in_flight.mode == DeliveryMode::Direct);
+    if is_direct || !accepts_references(fetch, context) || requires_direct(fetch) || is_behind(progress, context) {
+        return Vec::new();
+    }
+    // The follower has to buffer these slices together with all earlier ones that it has not written. Each keeps its
+    // whole object in memory, with the slices of the other partitions.
+    let mut unwritten_bytes = 0;
+    let unwritten = context.index.slices_from(context.key, fetch.fetch_offset).take(context.in_flight_limit.slices);
+    let fitting = unwritten.take_while(|slice| {
+        unwritten_bytes += slice.raw_length.max(slice.object.object_length).into_usize();
+        unwritten_bytes <= context.in_flight_limit.bytes
+    });
+    // A follower that has received records directly can be beyond the first pending upload.
+    let contiguous_end = match plan {
+        FetchPlan::References(slices) => slices.last().map(|slice| slice.next),
+        _ => progress.in_flight().map(|in_flight| in_flight.next),
+    };
+    let gap = upload.in_flight().max(contiguous_end.unwrap_or(fetch.fetch_offset));
+    let early = fitting.filter(|slice| slice.base > gap && !progress.was_referenced_early(slice.base));
+    budget.admit(early, context)
+}
+
+/// Returns whether the follower wants references, and the objects at its fetch offset still match the log (R9).
+fn accepts_references(fetch: &ReplicaFetch, context: FetchPlanContext<'_>) -> bool {
+    fetch.wants == FetchPreference::References && fetch.fetch_offset >= context.compacted_end
 }
 
 /// Returns whether the follower has lagged for longer than the fallback time, so that the read-ahead limit applies to
@@ -237,8 +286,7 @@ fn is_behind(progress: &FollowerProgress, context: FetchPlanContext<'_>) -> bool
 pub fn missing_objects(fetch: &CheckedFetch, context: FetchPlanContext<'_>) -> Option<MissingObjects> {
     let fetch = fetch.fetch();
     let progress = context.follower.filter(|progress| is_behind(progress, context))?;
-    let is_compacted = fetch.fetch_offset < context.compacted_end;
-    if context.upload.is_none() || fetch.wants == FetchPreference::Bytes || requires_direct(fetch) || is_compacted {
+    if context.upload.is_none() || !accepts_references(fetch, context) || requires_direct(fetch) {
         return None;
     }
     match sent_status(fetch.fetch_offset, progress, context) {
@@ -374,15 +422,19 @@ impl ResponseBudget {
     }
 
     /// Admits slices while their objects fit. An object is charged in full at its first reference, so its other slices
-    /// add no cost.
+    /// add no cost, and neither does a slice that was referenced early.
     fn admit(
         &mut self,
         slices: impl Iterator<Item = IndexedSlice>,
-        bytes_max: u64,
-        mut raw_left: u64,
+        context: FetchPlanContext<'_>,
     ) -> Vec<IndexedSlice> {
+        let mut raw_left = context.partition_bytes_max;
         let mut admitted = Vec::new();
         for slice in slices {
+            if context.follower.is_some_and(|progress| progress.was_referenced_early(slice.base)) {
+                admitted.push(slice);
+                continue;
+            }
             let object = slice.object;
             let raw = u64::from(slice.raw_length);
             if self.first_rejected.is_some_and(|first_rejected| object.sequence >= first_rejected)
@@ -392,7 +444,8 @@ impl ResponseBudget {
             }
             if !self.objects.contains(&object) {
                 let bytes = self.object_bytes + u64::from(object.object_length);
-                let fits = (bytes <= bytes_max || self.object_bytes == 0) && self.objects.len() < self.objects_max;
+                let fits =
+                    (bytes <= context.bytes_max || self.object_bytes == 0) && self.objects.len() < self.objects_max;
                 if !fits && !self.objects.is_empty() {
                     self.first_rejected = Some(object.sequence);
                     break;

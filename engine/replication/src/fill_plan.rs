@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
+use usize_cast::IntoUsize;
 
 use super::fetch_plan::{
     FallbackReason, FetchPlan, FetchPlanContext, ReplicaFetch, ResponseBudget, SentStatus, direct, requires_direct,
@@ -135,7 +136,14 @@ impl ReplicaFill {
             SentStatus::InFlight { next, until, .. } => (next, Some(until)),
             SentStatus::Nothing => (offset, None),
         };
-        let unsent = self.ranges.iter().skip_while(|range| range.offsets.end <= from);
+        // Large batches make larger objects, of which the replica can buffer fewer.
+        let mut unwritten_bytes = 0;
+        let fitting = self.ranges.iter().take_while(|range| {
+            let fits = unwritten_bytes < context.in_flight_limit.bytes;
+            unwritten_bytes += range.slice.map_or(0, |slice| slice.raw_length.into_usize());
+            fits
+        });
+        let unsent = fitting.skip_while(|range| range.offsets.end <= from);
         let mut uploaded = unsent.map_while(|range| range.slice).peekable();
         if uploaded.peek().is_none() {
             return FetchPlan::Empty { until };

@@ -20,6 +20,7 @@ use super::leadership_transfer::{LeadershipTransfer, TransferState};
 use super::limits::{ISR_CANDIDATE_LAG_MAX, ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX};
 use super::object_ack::{AckRule, AckSwitch};
 use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, SessionClock};
+use super::wal_index::IndexedSlice;
 
 #[derive(Clone, Debug)]
 pub struct LeaderInit {
@@ -267,6 +268,13 @@ impl LeaderState {
     ) {
         if let Some(follower) = self.progress_mut(broker) {
             follower.on_sent(fetch_sequence, next, by, now);
+        }
+    }
+
+    /// Records that a fetch response refers to slices that do not yet continue what was sent (R9).
+    pub fn on_referenced_early(&mut self, broker: BrokerId, fetch_sequence: FetchSequence, slices: &[IndexedSlice]) {
+        if let Some(follower) = self.progress_mut(broker) {
+            follower.on_referenced_early(fetch_sequence, slices);
         }
     }
 

@@ -77,8 +77,9 @@ pub const FILL_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a fill object, unless a throttle lowers it or a single batch is larger.
 pub const FILL_OBJECT_BYTES: usize = 2 << 20;
 
-/// How many fill objects a leader uploads beyond the fetch offset of a new replica.
-pub const FILL_OBJECTS_AHEAD_MAX: usize = 8;
+/// How many fill objects a leader uploads beyond the fetch offset of a new replica: as many as the replica can buffer.
+/// It copies that much per PUT and GET.
+pub const FILL_OBJECTS_AHEAD_MAX: usize = InFlightLimit::MIN.bytes / FILL_OBJECT_BYTES;
 
 /// The upload or download of a fill object may take this many times `remote.wal.fallback.after.ms`, because the object
 /// is large and no producer waits for it.
@@ -110,6 +111,5 @@ pub const GET_RETRY_BACKOFF_MAX: Duration = Duration::from_millis(250);
 const _: () = assert!(TRANSFER_LAG_MAX.end().as_millis() < TRANSFER_DRAIN_TIMEOUT.as_millis());
 // A partition with a slice in every object must be able to read as far ahead as the others.
 const _: () = assert!(READ_AHEAD_BYTES_MIN < InFlightLimit::MIN.bytes);
-const _: () = assert!(FILL_OBJECTS_AHEAD_MAX * FILL_OBJECT_BYTES <= InFlightLimit::MIN.bytes);
 const _: () = assert!(BREAKER_OPEN_MIN.as_millis() <= BREAKER_OPEN_DURATION_MAX.as_millis());
 const _: () = assert!(GET_RETRY_MIN.as_millis() <= GET_RETRY_BACKOFF_MAX.as_millis());

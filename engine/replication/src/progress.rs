@@ -14,6 +14,7 @@ use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 
 use super::fetch_plan::CheckedFetch;
+use super::wal_index::IndexedSlice;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FetchOutcome {
@@ -90,6 +91,9 @@ pub struct FollowerProgress {
     /// The offset that the follower had reached when it last passed a mark.
     caught_up_offset: Offset,
     in_flight: Option<InFlightRecords>,
+    /// The base offsets of the slices that were referenced before an earlier one had been uploaded (R9). There are at
+    /// most `InFlightLimit::slices`.
+    referenced_early: Vec<Offset>,
 }
 
 impl FollowerProgress {
@@ -110,6 +114,7 @@ impl FollowerProgress {
             last_caught_up,
             caught_up_offset: Offset::ZERO,
             in_flight: None,
+            referenced_early: Vec::new(),
         }
     }
 
@@ -142,6 +147,11 @@ impl FollowerProgress {
     /// Returns the records that were sent to the follower but that it has not written yet.
     pub fn in_flight(&self) -> Option<InFlightRecords> {
         self.in_flight
+    }
+
+    /// Returns whether the slice that starts at `base` was referenced before an earlier one had been uploaded.
+    pub(super) fn was_referenced_early(&self, base: Offset) -> bool {
+        self.referenced_early.contains(&base)
     }
 
     /// Returns the follower's broker epoch if its fetches and the cluster metadata agree on it (KIP-903).
@@ -183,6 +193,7 @@ impl FollowerProgress {
         if !same_session {
             // Data sent in an earlier session may be lost, so resend from the new session's fetch offset.
             self.in_flight = None;
+            self.referenced_early.clear();
         }
         self.broker_epoch = fetch.broker_epoch;
         self.fetch_sequence = Some(fetch.sequence);
@@ -213,9 +224,11 @@ impl FollowerProgress {
 
     fn update_end(&mut self, end: Offset, now: Duration) {
         let before = self.end.replace(end);
+        // After a truncation, the data in flight no longer continues the follower's log.
+        let has_truncated = before.is_some_and(|before| end < before);
+        self.referenced_early.retain(|base| *base >= end && !has_truncated);
         self.in_flight = match self.in_flight {
-            // The follower truncated its log, so the data in flight no longer continues it.
-            Some(_) if before.is_some_and(|before| end < before) => None,
+            Some(_) if has_truncated => None,
             Some(in_flight) if end >= in_flight.next => None,
             Some(in_flight) if before.is_some_and(|before| end > before) => {
                 Some(InFlightRecords { at: now, ..in_flight })
@@ -248,9 +261,18 @@ impl FollowerProgress {
         if self.fetch_sequence != Some(sequence) {
             return;
         }
+        // A follower that needs records directly may have failed to download the early slices too.
+        self.referenced_early.retain(|base| *base >= next && mode == DeliveryMode::Reference);
         // Sending more references does not restart the timer, so a stalled follower still falls back in time.
         let previous =
             self.in_flight.filter(|previous| previous.mode == DeliveryMode::Reference && mode == previous.mode);
         self.in_flight = Some(InFlightRecords { next, mode, at: previous.map_or(now, |previous| previous.at) });
+    }
+
+    /// Records early references in the response to the fetch with `sequence`, unless a later fetch has been applied.
+    pub(super) fn on_referenced_early(&mut self, sequence: FetchSequence, slices: &[IndexedSlice]) {
+        if self.fetch_sequence == Some(sequence) {
+            self.referenced_early.extend(slices.iter().map(|slice| slice.base));
+        }
     }
 }

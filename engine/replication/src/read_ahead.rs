@@ -28,7 +28,7 @@ use super::limits::{InFlightLimit, READ_AHEAD_BYTES_MIN};
 const PERIODS_WITHOUT_GAIN_MAX: u32 = 3;
 
 /// The number of periods for which it then uses direct replication.
-const DIRECT_PERIODS: u32 = 10;
+pub const DIRECT_PERIODS: u32 = 10;
 
 /// The highest object sequence number that may be referenced in each WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -126,14 +126,14 @@ impl ReadAhead {
         let objects_max = objects_in(stream_bytes / 4 * 3, in_flight.slices).max(objects_min);
         for (window, missing) in [(&mut self.plain, plain), (&mut self.sequenced, sequenced)] {
             let Some(missing) = missing else {
-                *window = Window { period_start: None, periods_without_gain: 0, ..*window };
+                window.reset_periods();
                 continue;
             };
             let objects = |window: &Window| window.needed_objects.clamp(objects_min, objects_max);
             window.measure(missing, objects(window), objects_max, period, now);
             window.last_allowed = missing.first.saturating_add(objects(window) - 1);
             if window.periods_without_gain >= PERIODS_WITHOUT_GAIN_MAX {
-                *window = Window { period_start: None, periods_without_gain: 0, ..*window };
+                window.reset_periods();
                 self.direct_until = Some(now + period * DIRECT_PERIODS);
             }
         }
@@ -141,16 +141,24 @@ impl ReadAhead {
         limit.plain > before.plain || limit.sequenced > before.sequenced || limit.is_direct != before.is_direct
     }
 
-    /// Updates the object size estimate from the objects that were just referenced.
-    pub fn on_referenced(&mut self, objects: &[ReferencedObject]) {
-        for referenced in objects {
-            let length = u64::from(referenced.object.object_length);
+    /// Updates the object size estimate from the objects that were just referenced. `raw_bytes` is the size of the
+    /// referenced slices after decompression, which the follower has to buffer.
+    pub fn on_referenced(&mut self, objects: &[ReferencedObject], raw_bytes: u64) {
+        let lengths = objects.iter().map(|referenced| u64::from(referenced.object.object_length));
+        let expansion = raw_bytes.saturating_sub(lengths.clone().sum());
+        for length in lengths {
+            let length = length + expansion / u64::from_usize(objects.len());
             self.object_bytes = if self.object_bytes == 0 { length } else { (self.object_bytes * 7 + length) / 8 };
         }
     }
 }
 
 impl Window {
+    fn reset_periods(&mut self) {
+        self.period_start = None;
+        self.periods_without_gain = 0;
+    }
+
     /// At the end of a period in which the window had `objects`, compares the follower's progress with the leader's.
     fn measure(&mut self, missing: MissingObjects, objects: u64, objects_max: u64, period: Duration, now: Duration) {
         // A partition that is further behind than the others starts a new period.
@@ -167,7 +175,8 @@ impl Window {
         let uploaded = missing.last.saturating_sub(earlier.last);
         // A follower whose window includes the newest object lags by the bucket's latency, and cannot gain.
         let is_held_back = missing.last.saturating_sub(missing.first) >= objects;
-        let has_not_gained = is_held_back && downloaded < uploaded && objects == objects_max;
+        // With a smaller gain, catching up would take more than eight times as long as the outage.
+        let has_not_gained = is_held_back && downloaded < uploaded + uploaded / 8 && objects == objects_max;
         self.periods_without_gain = if has_not_gained { self.periods_without_gain + 1 } else { 0 };
         if is_held_back && downloaded < uploaded + uploaded / 2 {
             self.needed_objects = (2 * objects).saturating_mul(uploaded).div_ceil(downloaded.max(1));
@@ -185,8 +194,8 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const PERIOD: Duration = Duration::from_secs(1);
 
-    fn with_objects_of(object_length: u32) -> ReadAhead {
-        let object = ObjectReference {
+    fn object_of(object_length: u32) -> ReferencedObject {
+        ReferencedObject::whole(ObjectReference {
             bucket: 0,
             broker: BrokerId::new(1),
             stream_epoch: BrokerEpoch::new(1),
@@ -194,9 +203,12 @@ mod tests {
             object_length,
             manifest_length: 141,
             manifest_crc32c: 0,
-        };
+        })
+    }
+
+    fn with_objects_of(object_length: u32) -> ReadAhead {
         let mut ahead = ReadAhead::default();
-        ahead.on_referenced(&[ReferencedObject::whole(object)]);
+        ahead.on_referenced(&[object_of(object_length)], 0);
         ahead
     }
 
@@ -259,6 +271,8 @@ mod tests {
     #[test]
     fn follower_falls_back_if_its_memory_is_too_small_for_the_latency() {
         assert_eq!(catch_up(500, 48 << 20), (4 * PERIOD, 36, true));
+        // This window makes the follower 6 % faster than the leader.
+        assert!(matches!(catch_up(340, 48 << 20), (_, 36, true)));
     }
 
     #[test]
@@ -281,5 +295,13 @@ mod tests {
         };
         let expected = (0..15).map(|seconds| (3..13).contains(&seconds));
         assert!((0..15).map(is_direct).eq(expected));
+    }
+
+    #[test]
+    fn window_of_compressed_objects_counts_their_decompressed_size() {
+        let mut ahead = ReadAhead::default();
+        ahead.on_referenced(&[object_of(1 << 20), object_of(1 << 20)], 8 << 20);
+        assert!(update(&mut ahead, [1]));
+        assert_eq!(ahead.limit().plain, 6);
     }
 }

@@ -16,6 +16,7 @@ use sakia_remote::wal::fetch_tags::FetchSequence;
 use super::fetch_plan::CheckedFetch;
 use super::limits::{READ_REPLICA_DIRECT_BYTES_MAX, READ_REPLICA_LAG_MAX};
 use super::progress::{DeliveryMode, FollowerProgress, SessionClock};
+use super::wal_index::IndexedSlice;
 
 /// The leader's view of a partition's read replicas. It has at most one entry per registered broker.
 #[derive(Default, Debug)]
@@ -55,6 +56,13 @@ impl ReadReplicaTracker {
     ) {
         if let Some(replica) = self.0.get_mut(&broker) {
             replica.on_sent(fetch_sequence, next, by, now);
+        }
+    }
+
+    /// Records early references, as `LeaderState::on_referenced_early` does for followers.
+    pub fn on_referenced_early(&mut self, broker: BrokerId, fetch_sequence: FetchSequence, slices: &[IndexedSlice]) {
+        if let Some(replica) = self.0.get_mut(&broker) {
+            replica.on_referenced_early(fetch_sequence, slices);
         }
     }
 

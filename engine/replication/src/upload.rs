@@ -64,6 +64,11 @@ impl UploadProgress {
         self.in_flight
     }
 
+    /// Returns whether an upload has finished while an earlier one is still pending.
+    pub fn has_finished_early(&self) -> bool {
+        !self.finished_early.is_empty()
+    }
+
     /// Returns whether followers use direct replication until an upload succeeds again.
     pub fn is_in_fallback(&self) -> bool {
         self.fallback_from.is_some() && self.bypassed.is_none_or(|(end, _)| end != self.enqueued_end)

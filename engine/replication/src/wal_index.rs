@@ -6,8 +6,8 @@
 //!
 //! A slice is inserted only if the local log contains its whole range in the same leader epoch, and truncation removes
 //! it, so lookups need no further validation (R8). Slices below an advancing log start offset stay until they expire,
-//! because fetches for them are rejected earlier. The slices of a partition never overlap, and a lookup never crosses a
-//! gap, even if a later slice was published first.
+//! because fetches for them are rejected earlier. The slices of a partition never overlap, but there is a gap before
+//! one that was published ahead of its predecessor.
 //!
 //! A recent slice takes about 140 bytes. The shard's oldest slices move to a compact tier of one or two bytes each
 //! (`compact_slices`). When the memory budget is reached, the oldest objects are evicted for all partitions.
@@ -289,8 +289,8 @@ impl WalIndex {
         self.slices_from(key, from).next().map(|slice| slice.base.max(from))
     }
 
-    /// Iterates over the slices that end after `from`, in offset order.
-    fn slices_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
+    /// Iterates over the slices that end after `from`, in offset order. There may be gaps between them.
+    pub(super) fn slices_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
         self.partitions.get(&key).into_iter().flat_map(move |partition| {
             let first = partition.count_slices(|slice| slice.next <= from);
             let exact = partition.slices.range(first..).map(|entry| entry.slice);

@@ -25,7 +25,6 @@ use sakia_remote::key::KeySpace;
 use sakia_remote::profile::StoreProfile;
 use sakia_remote::url::zones;
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
-use sakia_store::simulated::DEFAULT_PROFILE;
 use sakia_store::{ObjectStore, SimulatedBucket, SimulatedStore};
 use sakia_tiered::TieredStoreFactory;
 
@@ -133,7 +132,7 @@ impl Default for ClusterSpec {
             shards: 1,
             zones: None,
             has_default_timeouts: false,
-            wal_store: DEFAULT_PROFILE,
+            wal_store: StoreProfile::IDEAL,
             configs: Vec::new(),
         }
     }

@@ -25,8 +25,9 @@ use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_replica::fetch_session::{
     ReplicaSession, ReplicaSessionSlot, ResponsePartition, SessionTopic, TooManyPartitions,
 };
-use sakia_replica::partition::messages::{ReplicaFetchParams, ReplicaReadResult, SliceReference};
+use sakia_replica::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
 use sakia_replica::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
+use sakia_replication::IndexedSlice;
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
 use sakia_replication::limits::InFlightLimit;
 use sakia_replication::read_ahead::ReadAheadLimit;
@@ -229,7 +230,8 @@ fn split_results(
         referenced: Default::default(),
         updates: Vec::new(),
     };
-    session.read_ahead.on_referenced(&wal_response.objects);
+    let raw_bytes = results.iter().flat_map(|result| &result.references).map(|slice| u64::from(slice.raw_length)).sum();
+    session.read_ahead.on_referenced(&wal_response.objects, raw_bytes);
     let mut entries = Vec::new();
     for result in results {
         let index = result.data.request_index;
@@ -258,7 +260,7 @@ fn split_results(
 /// Returns each referenced WAL object once, in stream order, with the range that has the follower's slices.
 fn referenced_objects(results: &[ReplicaReadResult]) -> Vec<ReferencedObject> {
     let mut objects: BTreeMap<ObjectReference, ReferencedObject> = BTreeMap::new();
-    for &SliceReference { object, start, end } in results.iter().flat_map(|result| &result.references) {
+    for &IndexedSlice { object, start, end, .. } in results.iter().flat_map(|result| &result.references) {
         let first = || ReferencedObject { object, get_start: start, get_end: end, excluded: Vec::new() };
         let referenced = objects.entry(object).or_insert_with(first);
         referenced.get_start = referenced.get_start.min(start);

@@ -55,7 +55,7 @@ fn update_costs(
     metrics.publish_requests(&usage.requests);
     costs.publish(metrics, &wal.prices, &usage);
 
-    // The budget is for replication. Slower uploads would not reduce the traffic with clients.
+    // The budget caps all costs of replication, so PUTs get only what the others leave. Clients are not part of it.
     let usage = Usage { produce_bytes: 0, fetch_bytes: 0, ..usage };
     let total: f64 = wal.prices.costs(&usage).iter().map(|(_, dollars)| dollars).sum();
     let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);

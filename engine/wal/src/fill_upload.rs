@@ -21,16 +21,16 @@ use crate::messages::CombinerMessage;
 use crate::object_ack::disk_upload::has_gap;
 use crate::service::RemoteWal;
 
-/// The number of fill objects that a broker uploads at once, which bounds their memory. It is divided among the shards.
-const UPLOADS_PER_BROKER: usize = 16;
-
-/// The least that one shard gets of them.
+/// The number of fill objects that a broker may always upload at once, and the least that one shard gets of them.
+const UPLOADS_PER_BROKER_MIN: usize = 16;
 const UPLOADS_PER_SHARD_MIN: usize = 4;
 
 /// Serves the shard's fill queue for as long as the shard runs.
 pub(crate) async fn run_upload_loop(wal: Rc<RemoteWal>) {
     let shards = wal.replicas.placement.shard_count();
-    let permits = Semaphore::new((UPLOADS_PER_BROKER / shards).max(UPLOADS_PER_SHARD_MIN));
+    // A broker may upload as many fill objects at once as other objects, so that a new replica can keep up with them.
+    let uploads_per_broker = wal.replicas.config.wal.max_puts_in_flight.max(UPLOADS_PER_BROKER_MIN);
+    let permits = Semaphore::new((uploads_per_broker / shards).max(UPLOADS_PER_SHARD_MIN));
     loop {
         for id in wal.replicas.context().fills.scheduled.drain().await {
             let permit = permits.acquire_one().await;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, Sender, TaskPriority, TrySendError, now, sleep, spawn};
-use sakia_remote::wal::pack::pacing::full_bytes;
+use sakia_remote::wal::pack::pacing::full_bytes_min;
 use sakia_remote::wal::pack::window::BurstDetector;
 use sakia_replica::partition::Leader;
 use sakia_replica::partition::leader::object_ack::DiskBacklog;
@@ -44,8 +44,8 @@ async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
     let queue = &wal.replicas.context().uploads;
     let batching = || {
         let config = wal.replicas.current_config();
-        let full_bytes_min = full_bytes(0, config.wal.upload_interval, config.wal.upload_bytes);
-        (config.wal.upload_interval, full_bytes_min / wal.replicas.placement.shard_count())
+        let full_bytes = full_bytes_min(config.wal.upload_interval, config.wal.upload_bytes);
+        (config.wal.upload_interval, full_bytes / wal.replicas.placement.shard_count())
     };
     let senders = |(interval, wake_bytes)| {
         [UploadStream::BestEffort, UploadStream::Sequenced].map(|stream| StreamSender {

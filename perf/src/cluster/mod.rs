@@ -134,8 +134,8 @@ impl Cluster {
             Some(cpus) => (cpus.broker, cpus.others),
             None => CpuSets::detect().map(|cpus| (cpus.all.clone(), cpus.all))?,
         };
-        if let Some(latency) = &spec.bucket_option {
-            cluster.start_bucket(options, bucket_port, latency, &other_cpus)?;
+        if let Some(profile) = &spec.bucket_option {
+            cluster.start_bucket(options, bucket_port, profile, &other_cpus)?;
         }
         for id in CONTROLLER_ID..=spec.brokers {
             let port = ports[2 * id];
@@ -175,10 +175,10 @@ impl Cluster {
     }
 
     /// Starts a bucket that keeps its objects in memory, because a real one does not share a disk with the brokers.
-    fn start_bucket(&mut self, options: &Options, port: u16, latency: &str, cpus: &str) -> Result<(), BenchError> {
+    fn start_bucket(&mut self, options: &Options, port: u16, profile: &str, cpus: &str) -> Result<(), BenchError> {
         let data = self.bucket_dir.insert(TempDir::create_in(Path::new("/dev/shm"))?).path();
         let port_text = port.to_string();
-        let mut command = sakia_command(options, &["bucket", "--port", &port_text, latency])?;
+        let mut command = sakia_command(options, &["bucket", "--port", &port_text, profile])?;
         command.arg("--data").arg(data);
         self.services.push(Process::start(&command, cpus, self.dir().join("bucket.log"))?);
         wait_until("the bucket listens", || {
@@ -277,11 +277,10 @@ pub(crate) fn sakia_command(options: &Options, args: &[&str]) -> Result<Command,
         BenchError::invalid(format!("{}: {error}; run `cargo build --release` or pass --sakia", path.display()))
     })?;
     let mut command = Command::new(binary);
-    // The bucket is part of the cluster, so the user's AWS settings and proxy do not apply to it.
+    // The bucket is part of the cluster, so the user's AWS settings do not apply to it.
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AWS_")) {
         command.env_remove(name);
     }
-    command.env("NO_PROXY", "*");
     command.args(args).env("AWS_ACCESS_KEY_ID", "sakia").env("AWS_SECRET_ACCESS_KEY", "sakia-secret");
     Ok(command)
 }

@@ -85,7 +85,7 @@ pub struct WalRequest {
     pub wants: FetchPreference,
     /// Which of the follower's fetchers for this leader has sent the request. It is below [`FETCHERS_MAX`].
     pub fetcher: u8,
-    /// The memory that the follower has for this session's downloads, in MiB.
+    /// The memory that the follower has for the downloads of this fetch session, in MiB.
     pub download_mib: u32,
     /// The partitions that changed, in ascending index order.
     pub changes: Vec<PartitionDelta>,

@@ -142,15 +142,16 @@ fn transport_advice(failure: HttpFailure<'_>) -> Option<&'static str> {
             Some("check the host name in the `endpoint` or `region` parameter of the URL, and this machine's DNS")
         }
         None if mentions(&["certificate"]) => Some(
-            "use the host name of the certificate in `endpoint`, and trust its issuer with SSL_CERT_FILE, or with \
-             AWS_CA_BUNDLE, which takes precedence",
+            "trust the store's certificate or its issuer with SSL_CERT_FILE, or with AWS_CA_BUNDLE, which takes \
+             precedence, and use the host name of the certificate in `endpoint`",
         ),
         None if mentions(&["corrupt message", "tls", "handshake"]) => {
             Some("the TLS handshake failed; check whether `endpoint` must begin with http:// instead of https://")
         }
-        None if mentions(&["connection refused", "tcp connect error", "connect timeout"]) => {
-            Some("check the host and port in the `endpoint` parameter of the URL, and that the store is running")
-        }
+        None if mentions(&["connection refused", "tcp connect error", "connect timeout"]) => Some(
+            "check the host and port in the `endpoint` parameter of the URL or in AWS_ENDPOINT_URL, and that the store \
+             is running",
+        ),
         None => None,
     }
 }

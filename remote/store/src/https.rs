@@ -84,7 +84,6 @@ pub(crate) fn client<B: Body<Data: Send> + Send>(request_timeout: Duration, trus
         .with_no_client_auth();
     // A resumed session is not verified again, so it would outlast the removal of its CA.
     tls.resumption = Resumption::disabled();
-    // Idle connections are closed before the store closes them, which is after about 20 s.
     let pool = Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(CONNECTION_IDLE_MAX)

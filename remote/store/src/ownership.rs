@@ -1,5 +1,5 @@
-//! Renews ownership markers, and tells from them whether the objects under a cluster ID can belong to more than one
-//! cluster.
+//! Renews ownership markers, and determines from them whether the objects under a cluster ID can belong to more than
+//! one cluster.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ pub async fn exclusive_since_ms(
 ///
 /// # Errors
 /// [`StoreError::NotFound`] if the marker is gone. It is not created again, because its absence may be the only sign
-/// that the store has been emptied, replaced or given up.
+/// that the store has been emptied, replaced or abandoned.
 pub async fn renew_marker(store: &dyn ObjectStore, key: &ObjectKey) -> Result<(), StoreError> {
     let listing = store.list(key.as_str(), None).await?;
     let marker = listing.objects.iter().find(|object| object.key == *key).ok_or(StoreError::NotFound)?;

@@ -10,7 +10,7 @@ use sakia_io::wall_clock_ms;
 /// The interval between two renewals of a small object. Many of them can fail before the object is a day old.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_hours(1);
 
-/// Tells when a renewal is due.
+/// Tracks when a renewal is due.
 ///
 /// It reads the wall clock, because objects also age while a machine is suspended. A clock that jumps, in either
 /// direction, causes at most one early renewal.

@@ -29,10 +29,6 @@ use usize_cast::FromUsize;
 use self::bucket::State;
 use super::{ObjectStore, StoreFuture};
 
-/// The profile of [`SimulatedBucket::new`]. An attempt on an ideal store takes between 0.8 and 1.6 times its latency,
-/// so that requests overtake each other.
-pub const DEFAULT_PROFILE: StoreProfile = StoreProfile::ideal(Duration::from_millis(5), Duration::from_millis(4));
-
 /// How long a client waits for a response before the attempt times out.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -96,7 +92,7 @@ pub struct SimulatedBucket {
 impl SimulatedBucket {
     /// Creates an empty bucket with default latencies. `seed` determines all of its random behaviour.
     pub fn new(seed: u64) -> Self {
-        Self::with_profile(seed, DEFAULT_PROFILE)
+        Self::with_profile(seed, StoreProfile::IDEAL)
     }
 
     pub fn with_profile(seed: u64, profile: StoreProfile) -> Self {

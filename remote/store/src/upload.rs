@@ -71,7 +71,7 @@ impl std::fmt::Display for ConflictingObject {
 pub enum ResendReason {
     /// The previous attempt is slow.
     Hedged,
-    /// The store told the previous attempt to slow down.
+    /// The store throttled the previous attempt.
     Throttled,
     /// The previous attempt failed for another reason.
     Retried,

@@ -64,7 +64,7 @@ impl BucketConfig {
             buckets: vec!["sakia-wal".to_owned()],
             access_key: "sakia".to_owned(),
             secret_key: "sakia-secret".to_owned(),
-            profile: StoreProfile::ideal(Duration::from_millis(5), Duration::from_millis(4)),
+            profile: StoreProfile::IDEAL,
             session_duration: Duration::from_mins(5),
         }
     }

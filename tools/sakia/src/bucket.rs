@@ -53,8 +53,8 @@ impl ProfileArgs {
     }
 
     fn profile(&self) -> StoreProfile {
-        let put = Duration::from_millis(self.put_latency.unwrap_or(5));
-        let get = Duration::from_millis(self.get_latency.unwrap_or(4));
+        let put = self.put_latency.map_or(StoreProfile::IDEAL.put.base, Duration::from_millis);
+        let get = self.get_latency.map_or(StoreProfile::IDEAL.get.base, Duration::from_millis);
         self.profile.as_deref().and_then(StoreProfile::named).unwrap_or(StoreProfile::ideal(put, get))
     }
 }

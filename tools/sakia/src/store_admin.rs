@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use sakia_admin::format;
+use sakia_io::random_u64;
 use sakia_remote::key::normalize_prefix;
 use sakia_remote::owner::{MARKER_CONTENTS, OWNERS_DIR, marker_key, parse_marker_name};
 use sakia_remote::request::{CreateOnly, Put};
@@ -213,7 +214,8 @@ async fn survey(store: &dyn ObjectStore, root: &str, within: &str, progress: Pro
             usage.newest_ms = usage.newest_ms.max(object.modified_ms);
         }
     }
-    found.now_ms = clock_ms(store, ObjectKey::new(&format!("{root}probe/now"))).await?;
+    // Another run of this command would delete an object with the same key.
+    found.now_ms = clock_ms(store, ObjectKey::new(&format!("{root}probe/now-{:016x}", random_u64()))).await?;
     Ok(found)
 }
 

@@ -10,6 +10,7 @@ mod topology;
 
 use std::time::Duration;
 
+use sakia_config::TopicConfig;
 use sakia_metadata::Image;
 use serde::Serialize;
 
@@ -57,9 +58,10 @@ pub fn metric_prefixes() -> Vec<&'static str> {
 }
 
 /// Returns the advice with the warnings first. Without the metrics and the bill, which should include its clients,
-/// that is only the advice about the visible topics.
+/// that is only the advice about the visible topics. `topic_defaults` are those of the config file.
 pub fn find(
     image: &Image,
+    topic_defaults: &TopicConfig,
     is_visible: impl Fn(&str) -> bool,
     measured: Option<(&ClusterMetrics, &Bill)>,
     now_ms: i64,
@@ -71,7 +73,7 @@ pub fn find(
         advice.extend(brokers::advice(metrics, now_ms));
         advice.extend(topology::cluster_advice(image));
         if bill.wal.per_month >= NEGLIGIBLE_DOLLARS {
-            advice.extend(topology::high_fan_out(image));
+            advice.extend(topology::high_fan_out(image, topic_defaults));
         }
     }
     advice.extend(topology::topic_advice(image, is_visible));

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sakia_config::ZoneRanges;
 use sakia_config::internal_topics::is_internal;
+use sakia_config::{TopicConfig, ZoneRanges, uses_remote_wal};
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
 use sakia_metadata::replica_sets::FanOut;
@@ -140,11 +140,8 @@ pub(super) fn cluster_advice(image: &Image) -> Vec<Advice> {
 }
 
 /// Reports that many more brokers download each leader's WAL objects than the replication factor requires.
-pub(super) fn high_fan_out(image: &Image) -> Option<Advice> {
-    let is_disabled = |topic: &TopicImage| {
-        topic.configs.get("remote.wal.storage.enable").is_some_and(|value| value.trim().eq_ignore_ascii_case("false"))
-    };
-    let topics = image.topics().filter(|topic| !is_internal(&topic.name) && !is_disabled(topic));
+pub(super) fn high_fan_out(image: &Image, topic_defaults: &TopicConfig) -> Option<Advice> {
+    let topics = image.topics().filter(|topic| uses_remote_wal(image, topic, topic_defaults.remote_wal_enabled));
     fan_out_advice(FanOut::of(topics.flat_map(|topic| &topic.partitions).map(PartitionImage::target_replicas))?)
 }
 
@@ -216,7 +213,12 @@ fn displaced_leaders(count: usize) -> Option<Advice> {
 
 #[cfg(test)]
 mod tests {
+    use sakia_metadata::event::TopicCreated;
+    use sakia_metadata::image::{ConfigResource, Configs};
+    use sakia_protocol::ids::MetadataIndex;
+
     use super::*;
+    use crate::health::fixtures;
 
     fn racks_of(names: &[Option<&'static str>]) -> Racks<'static> {
         (1..).map(BrokerId::new).zip(names.iter().copied()).collect()
@@ -259,6 +261,34 @@ mod tests {
         let scattered = advice(&[&[1, 2, 3], &[1, 5, 6], &[4, 2, 3], &[4, 5, 6], &[2]]).unwrap();
         assert!(scattered.evidence.contains("4.0 brokers") && scattered.evidence.ends_with("requires 2.0."));
         assert_eq!(scattered.snippet.unwrap(), "sakia cluster rebalance");
+    }
+
+    #[test]
+    fn fan_out_counts_only_the_topics_that_use_the_remote_wal() {
+        let configs = |config: Option<(&str, &str)>| {
+            Configs::from_iter(config.map(|(key, value)| (key.to_owned(), value.to_owned())))
+        };
+        let enable = |value| Some(("remote.wal.storage.enable", value));
+        for (name, topic_override, dynamic_default, static_default, expected) in [
+            ("orders", None, None, true, true),
+            ("__consumer_offsets", None, None, true, false),
+            ("orders", enable("false"), None, true, false),
+            ("orders", None, Some("false"), true, false),
+            ("orders", None, None, false, false),
+            ("orders", None, Some("true"), false, true),
+            ("orders", enable("true"), Some("false"), false, true),
+            ("orders", Some(("remote.wal.ack", "object")), None, false, true),
+        ] {
+            let scattered = fixtures::topic(vec![fixtures::partition(&[1, 2], &[]), fixtures::partition(&[1, 3], &[])]);
+            let topic = TopicImage { name: name.to_owned(), configs: configs(topic_override), ..scattered };
+            let mut image = Image::default();
+            image.apply(MetadataIndex::new(1), &TopicCreated { topic: topic.into() }.into());
+            let cluster_configs = configs(dynamic_default.map(|value| ("log.remote.wal.storage.enable", value)));
+            image.configs.insert(ConfigResource::Cluster, cluster_configs);
+            let defaults = TopicConfig { remote_wal_enabled: static_default, ..TopicConfig::default() };
+            let has_advice = high_fan_out(&image, &defaults).is_some();
+            assert_eq!(has_advice, expected, "{name}, {topic_override:?}, {dynamic_default:?}, {static_default}");
+        }
     }
 
     #[test]

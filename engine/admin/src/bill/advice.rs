@@ -121,8 +121,8 @@ impl Bill {
             format!("Soft delete keeps deleted objects, for {dollars} per month. {}", checks::SOFT_DELETE.fix)
         } else if has(KeepsDeleted::ASSUMED_SOFT_DELETE) {
             format!(
-                "Brokers may not read the bucket's settings, so the bill assumes the default soft delete of 7 days, \
-                 for {dollars} per month. {}",
+                "Brokers are not allowed to read the bucket's settings, so the bill assumes the default soft delete of \
+                 7 days, for {dollars} per month. {}",
                 checks::UNKNOWN_BUCKET_SETTINGS.fix
             )
         } else {
@@ -232,7 +232,8 @@ impl Bill {
         let interval = self.upload_interval_seconds.max(0.001);
         let mut advice = vec![format!(
             "WAL objects average {}, and an object pays for its requests only from {}. With an upload every {:.0} ms, \
-             the break-even throughput is {}/s per broker.",
+             the break-even throughput is {}/s per broker, or less if the store is too slow for that many \
+             uploads.",
             format::bytes(size),
             format::bytes(needed_size),
             interval * 1000.0,
@@ -254,7 +255,8 @@ impl Bill {
         if is_cut_by_size {
             advice.push(format!(
                 "Raise remote.wal.log.manager.combiner.task.upload.bytes above {needed_size:.0} bytes, because objects \
-                 reach its current value before the interval ends."
+                 are full before the interval ends. If it is already that high, the speed of the store limits their \
+                 size, and a longer interval raises that limit."
             ));
         }
         advice

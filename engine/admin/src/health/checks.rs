@@ -174,7 +174,7 @@ pub const EXPIRING_TIERED_STORAGE: Check = Check {
     severity: Degraded,
     message: "A lifecycle rule expires the objects of tiered storage, which may be the only copy of their records",
     fix: "Remove the rule, or exclude the prefix of remote.log.storage.url from it. Brokers delete segments \
-          themselves, by the retention of each topic.",
+          themselves, by the retention of each topic. They notice the change within two hours.",
 };
 pub const EXPIRING_WAL_BUCKETS: Check = Check {
     id: "expiring_wal_buckets",
@@ -199,7 +199,7 @@ pub const SOFT_DELETE: Check = Check {
 pub const UNKNOWN_BUCKET_SETTINGS: Check = Check {
     id: "unknown_bucket_settings",
     severity: Healthy,
-    message: "Brokers may not read the settings of buckets, so the bill assumes the default soft delete of 7 days",
+    message: "Brokers cannot read the settings of buckets, so the bill assumes the default soft delete of 7 days",
     fix: "Grant them storage.buckets.get, and run `gcloud storage buckets update gs://BUCKET --clear-soft-delete`.",
 };
 pub const REACHED_LIMITS: Check = Check {

@@ -50,6 +50,11 @@ fn key_of_another_product_that_promises_protection_is_an_error_unless_it_is_off(
         ("cloud_storage_kms_key_id", "hunter2", "`sse-kms-key-id`"),
         ("enable.fips", "true", "AWS_USE_FIPS_ENDPOINT"),
         ("fips_mode", "enabled", "AWS_USE_FIPS_ENDPOINT"),
+        ("kafka_enable_authorization", "true", "`authorizer.class.name`"),
+        ("enable_sasl", "true", "`listener.security.protocol.map`"),
+        ("admin_api_require_auth", "true", "docs/SECURITY.md"),
+        ("audit_enabled", "true", "docs/SECURITY.md"),
+        ("confluent.http.server.ssl.client.authentication", "REQUIRED", "`ssl.client.auth`"),
         ("listener.name.external.enable.fips", "true", "AWS_USE_FIPS_ENDPOINT"),
     ] {
         let (severity, message) = only_problem(name, value);

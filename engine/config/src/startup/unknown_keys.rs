@@ -96,11 +96,28 @@ pub(super) fn judge(name: &str, value: &str) -> ConfigProblem {
     if let Some(message) = find_misspelled_prefix(name) {
         return ConfigProblem::new(Severity::Error, name, message);
     }
+    if enables_access_control(name, value) {
+        let message = format!(
+            "unknown config key `{name}` turns on authentication, authorization or auditing in another product; remove \
+             it, and see docs/SECURITY.md for `listener.security.protocol.map`, `ssl.client.auth` and \
+             `authorizer.class.name`"
+        );
+        return ConfigProblem::new(Severity::Error, name, message);
+    }
     let message = match spellings.iter().find_map(|key| closest(known_keys(), key)) {
         Some(nearest) => format!("unknown config key `{name}` is ignored; did you mean `{nearest}`?"),
         None => format!("unknown config key `{name}` is ignored"),
     };
     ConfigProblem::new(Severity::Warning, name, message)
+}
+
+/// Returns whether an operator could take an unknown key for a switch that restricts or records access.
+fn enables_access_control(name: &str, value: &str) -> bool {
+    let is_on =
+        ["true", "1", "yes", "on", "enabled", "required"].iter().any(|on| value.trim().eq_ignore_ascii_case(on));
+    let is_about_access = |word: &str| word.starts_with("auth") || word.starts_with("audit") || word == "sasl";
+    // There is no ZooKeeper to protect.
+    is_on && !name.starts_with("zookeeper.") && name.to_ascii_lowercase().split(['.', '_', '-']).any(is_about_access)
 }
 
 /// Returns whether a name looks like a line of PEM text or of a JAAS entry that has lost its line continuation.

@@ -25,5 +25,7 @@ pub(super) async fn gather(context: &PageContext, bill: Option<&Bill>) -> Result
         metrics = Some(context.metrics(None, &advice::metric_prefixes(), advice::LOAD_PERIOD).await);
     }
     let is_visible = |topic: &str| context.can_describe_topic(topic);
-    context.with_image(|image| advice::find(image, is_visible, metrics.as_ref().zip(bill), wall_clock_ms()))
+    let topic_defaults = &context.config().topic_defaults;
+    let measured = metrics.as_ref().zip(bill);
+    context.with_image(|image| advice::find(image, topic_defaults, is_visible, measured, wall_clock_ms()))
 }

@@ -289,7 +289,7 @@ impl From<FetchPartitionData> for ConsumerReadResult {
 pub struct ReplicaReadResult {
     pub data: FetchPartitionData,
     /// The slices that the follower should download from the remote WAL.
-    pub references: Vec<SliceReference>,
+    pub references: Vec<IndexedSlice>,
     /// The WAL objects with records that a lagging follower is missing.
     pub missing_objects: Option<MissingObjects>,
     pub next_read: NextRead,
@@ -325,15 +325,6 @@ impl From<FetchPartitionData> for ReplicaReadResult {
     fn from(data: FetchPartitionData) -> Self {
         Self { data, references: Vec::new(), missing_objects: None, next_read: NextRead::NextAttempt }
     }
-}
-
-/// The location of a slice that a follower should download.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SliceReference {
-    pub object: ObjectReference,
-    /// The byte positions in the object at which the slice starts and ends.
-    pub start: u32,
-    pub end: u32,
 }
 
 #[derive(Clone, Debug)]

@@ -3,13 +3,11 @@
 use sakia_log::{AtLeastOne, LogRead, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_replication::{FetchPlan, IndexedSlice, ReplicaFetch, ReplicaFetchError, ResponseBudget};
+use sakia_replication::{FetchPlan, ReplicaFetch, ReplicaFetchError, ResponseBudget};
 use usize_cast::{FromUsize, IntoUsize};
 
 use super::leader::{PlannedFetch, Rejection, UNSETTLED_READ_INTERVAL};
-use super::messages::{
-    FetchPartitionData, NextRead, PartitionRead, ReplicaFetchParams, ReplicaReadResult, SliceReference,
-};
+use super::messages::{FetchPartitionData, NextRead, PartitionRead, ReplicaFetchParams, ReplicaReadResult};
 use super::{FetchWaiter, Partition, clock, read_error_code};
 
 /// One attempt to read one partition for a follower.
@@ -28,16 +26,17 @@ impl ReplicaRead<'_> {
         replica.delayed.borrow_mut().replica_fetches.suspend(waiter);
         let planned = self.plan(budget);
         replica.delayed.borrow_mut().replica_fetches.subscribe(waiter, read.request_index);
-        let PlannedFetch { fetch_offset, plan, missing_objects, throttle, is_paced } = match planned {
+        let PlannedFetch { fetch_offset, plan, references, missing_objects, throttle, is_paced } = match planned {
             Ok(planned) => planned,
             Err(rejection) => return self.reject(rejection).into(),
         };
         let mut result = ReplicaReadResult { missing_objects, ..replica.empty_fetch_data(read.request_index).into() };
+        replica.context.metrics.references_out.add(u64::from_usize(references.len()));
+        result.references = references;
         let mut replan_at = None;
         match plan {
             FetchPlan::Empty { until } => replan_at = until,
             FetchPlan::References(slices) => {
-                replica.context.metrics.references_out.add(u64::from_usize(slices.len()));
                 if let Some((first, last)) = slices.first().zip(slices.last()) {
                     let bytes = slices.iter().map(|slice| u64::from(slice.raw_length)).sum();
                     partition.with_leader(|leader, _| leader.on_references_sent(params, first.base..last.next, bytes));
@@ -46,8 +45,6 @@ impl ReplicaRead<'_> {
                 throttle.record_follower_bytes(&params.quota, || raw_bytes.sum());
                 // More references may be due before the follower has written these.
                 replan_at = is_paced.then(clock);
-                let reference = |&IndexedSlice { object, start, end, .. }| SliceReference { object, start, end };
-                result.references = slices.iter().map(reference).collect();
             }
             FetchPlan::Direct { from, below, reason } => {
                 let remaining = budget.bytes_left().into_usize();

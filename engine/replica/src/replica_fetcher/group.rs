@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sakia_io::{Task, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
+use sakia_replication::read_ahead::DIRECT_PERIODS;
 
 use super::{Fetcher, FetcherContext, fetch_loop};
 use crate::shard::fetcher_updates::FetcherMessage;
@@ -17,24 +18,19 @@ use crate::shard::fetcher_updates::FetcherMessage;
 /// The interval at which the number of fetchers is reconsidered.
 const RESIZE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A group grows again after this many intervals of direct replication. That is longer than the fallback of a lagging
-/// follower, which new connections would end early.
-const DIRECT_INTERVALS_MIN: u32 = 15;
-
 /// The fetchers for one leader.
 pub(super) struct FetcherGroup {
     pub(super) context: Rc<FetcherContext>,
     pub(super) leader: BrokerId,
     /// Each fetcher with the task that runs it. There is at least one until the group is stopped.
     fetchers: RefCell<Vec<(Rc<Fetcher>, Task<()>)>>,
-    /// The number of intervals with mostly direct replication since the last one with mostly references.
-    direct_intervals: Cell<u32>,
+    /// The length of the intervals with mostly direct replication since the last one with mostly references.
+    direct_time: Cell<Duration>,
 }
 
 impl FetcherGroup {
     pub(super) fn start(context: Rc<FetcherContext>, leader: BrokerId) -> Rc<Self> {
-        let group =
-            Self { context, leader, fetchers: RefCell::default(), direct_intervals: Cell::new(DIRECT_INTERVALS_MIN) };
+        let group = Self { context, leader, fetchers: RefCell::default(), direct_time: Cell::new(Duration::MAX) };
         group.resize();
         Rc::new(group)
     }
@@ -98,9 +94,9 @@ impl FetcherGroup {
                 referenced_bytes += fetcher.referenced_bytes.take();
             }
             if referenced_bytes > direct_bytes {
-                self.direct_intervals.set(0);
+                self.direct_time.set(Duration::ZERO);
             } else if direct_bytes > 0 {
-                self.direct_intervals.update(|intervals| intervals.saturating_add(1));
+                self.direct_time.update(|time| time.saturating_add(RESIZE_INTERVAL));
             }
             self.resize();
         }
@@ -109,8 +105,10 @@ impl FetcherGroup {
     /// Replaces all fetchers if their number is wrong. The leader sends what was in flight again, because the new
     /// sessions have higher numbers (R11).
     fn resize(&self) {
-        let configured = self.context.replicas.current_config().replica.fetchers;
-        let count = if self.direct_intervals.get() < DIRECT_INTERVALS_MIN { 1 } else { configured };
+        let config = self.context.replicas.current_config();
+        // New connections would end the fallback of a lagging follower early, so the group outwaits it.
+        let direct_time_min = config.wal.fallback_after * DIRECT_PERIODS * 3 / 2;
+        let count = if self.direct_time.get() < direct_time_min { 1 } else { config.replica.fetchers };
         if self.fetchers.borrow().len() == usize::from(count) {
             return;
         }

@@ -1,6 +1,9 @@
 //! Tests the leader's choice between references, direct replication and waiting (R9, R12).
 
-use super::super::fetch_plan::{FallbackReason, FetchPlan, FetchPlanContext, ResponseBudget, missing_objects, plan};
+use super::super::fetch_plan::{
+    FallbackReason, FetchPlan, FetchPlanContext, ResponseBudget, contiguous_references, early_references,
+    missing_objects, plan,
+};
 use super::super::limits::InFlightLimit;
 use super::super::progress::DeliveryMode;
 use super::super::read_ahead::ReadAheadLimit;
@@ -49,6 +52,19 @@ impl Case {
         self.handle_fetch_within(request, now, &mut ResponseBudget::new(1 << 20))
     }
 
+    /// Applies a fetch, and returns the sequence numbers of the objects that its response refers to.
+    fn referenced_objects(&mut self, request: ReplicaFetch, now: u64) -> Vec<u64> {
+        let validated = checked(request, &self.leader, self.appended);
+        self.leader.on_follower_fetch(&validated, ms(now));
+        let budget = &mut ResponseBudget::new(u64::MAX);
+        let plan = plan(&validated, self.context(now), budget);
+        let contiguous = contiguous_references(&plan, self.context(now));
+        let early = early_references(&validated, &plan, self.context(now), budget);
+        self.leader.on_referenced_early(OTHER, request.sequence, &early);
+        self.on_sent(request, &plan, now);
+        contiguous.iter().chain(&early).map(|slice| slice.object.sequence).collect()
+    }
+
     /// Applies a fetch and returns the sequence number of the first object that the follower needs.
     fn first_missing(&mut self, request: ReplicaFetch, now: u64) -> Option<u64> {
         let validated = checked(request, &self.leader, self.appended);
@@ -77,7 +93,12 @@ impl Case {
         let validated = checked(request, &self.leader, self.appended);
         self.leader.on_follower_fetch(&validated, ms(now));
         let plan = plan(&validated, self.context(now), budget);
-        let sent = match &plan {
+        self.on_sent(request, &plan, now);
+        plan
+    }
+
+    fn on_sent(&mut self, request: ReplicaFetch, plan: &FetchPlan, now: u64) {
+        let sent = match plan {
             FetchPlan::References(slices) => slices.last().map(|slice| (slice.next, DeliveryMode::Reference)),
             FetchPlan::Direct { below, .. } => Some((*below, DeliveryMode::Direct)),
             FetchPlan::Empty { .. } => None,
@@ -85,7 +106,6 @@ impl Case {
         if let Some((next, by)) = sent {
             self.leader.on_response_sent(OTHER, request.sequence, next, by, ms(now));
         }
-        plan
     }
 }
 
@@ -112,6 +132,55 @@ fn reference_is_sent_once_per_session() {
     // A new session gets the unwritten references again.
     assert_eq!(case.handle_fetch(fetch(OTHER, (2, 1), 10), 4), FetchPlan::References(vec![slice(2, 10, 20)]));
     assert_eq!(case.handle_fetch(fetch(OTHER, (2, 2), 20), 5), FetchPlan::Empty { until: None });
+}
+
+/// Returns a leader with four uploads, of which the second and the fourth have finished and have been referenced.
+fn with_early_references() -> Case {
+    let mut case = Case::new(40);
+    case.upload().on_enqueued(at(40), ms(0));
+    case.publish(slice(2, 10, 20));
+    case.publish(slice(4, 30, 40));
+    assert_eq!(case.referenced_objects(fetch(OTHER, (1, 1), 0), 1), [2, 4]);
+    case
+}
+
+#[test]
+fn slice_that_overtakes_an_earlier_upload_is_referenced_at_once_and_only_once() {
+    let mut case = with_early_references();
+    assert!(case.referenced_objects(fetch(OTHER, (1, 2), 0), 2).is_empty());
+    case.publish(slice(1, 0, 10));
+    assert_eq!(case.referenced_objects(fetch(OTHER, (1, 3), 0), 3), [1]);
+    case.publish(slice(3, 20, 30));
+    assert_eq!(case.referenced_objects(fetch(OTHER, (1, 4), 10), 4), [3]);
+    // A follower that never received an early slice falls back like one that has lost any other.
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 5), 10), 1004), bytes(10, 40, FallbackReason::NoProgress));
+}
+
+#[test]
+fn early_references_are_repeated_in_a_new_session_and_after_direct_replication() {
+    let mut case = with_early_references();
+    assert_eq!(case.referenced_objects(fetch(OTHER, (2, 1), 0), 2), [2, 4]);
+    case.upload().on_failed(at(0), at(10));
+    assert!(case.referenced_objects(fetch(OTHER, (2, 2), 0), 3).is_empty(), "the response has records instead");
+    assert!(case.referenced_objects(fetch(OTHER, (2, 3), 0), 4).is_empty(), "those records are in flight");
+    assert_eq!(case.referenced_objects(fetch(OTHER, (2, 4), 10), 5), [2, 4]);
+}
+
+#[test]
+fn early_references_fit_in_the_buffer_of_the_follower() {
+    for (object_length, expected) in [(1000, InFlightLimit::MIN.slices), (1 << 20, InFlightLimit::MIN.bytes >> 20)] {
+        let mut case = Case::new(2000);
+        case.upload().on_enqueued(at(2000), ms(0));
+        for index in 1..200_u32 {
+            let mut early = slice(index.into(), i64::from(index) * 10, i64::from(index + 1) * 10);
+            early.object.object_length = object_length;
+            case.publish(early);
+        }
+        let counts = (1..50).map(|number| case.referenced_objects(fetch(OTHER, (1, number), 0), 1).len());
+        assert_eq!(counts.sum::<usize>(), expected);
+        case.publish(slice(0, 0, 10));
+        assert_eq!(case.referenced_objects(fetch(OTHER, (1, 50), 0), 2).first(), Some(&0));
+    }
 }
 
 #[test]

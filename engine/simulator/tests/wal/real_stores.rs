@@ -140,6 +140,11 @@ impl Fixture {
     /// Stops a broker for `outage`, and returns how long it then takes to rejoin all ISRs.
     fn restart(&mut self, broker: usize, outage: Duration) -> Duration {
         self.cluster.stop_broker(broker);
+        self.start_after(broker, outage)
+    }
+
+    /// Like [`Self::restart`], for a broker that has been stopped.
+    fn start_after(&mut self, broker: usize, outage: Duration) -> Duration {
         self.run_for(outage);
         assert!(self.all_partitions(|partition| partition.isr.len() == 2));
         self.cluster.start_broker(broker);
@@ -195,6 +200,8 @@ fn measure_latency_and_check_restart(name: &str, store: StoreProfile, rate: u64)
     let [puts, gets] = [Verb::Put, Verb::Get].map(|verb| ledger.attempts(verb) / 2);
     println!("{name}, {} MB/s: median {median:.1?}, bound {bound:.1?}, {puts} PUT/s, {gets} GET/s", rate / MB);
     assert!(ledger.sent_bytes > 2 * rate / 100 * 95, "only {} bytes were uploaded", ledger.sent_bytes);
+    // Each of the two followers downloads an object once, in whatever order the uploads finish.
+    assert!(ledger.received_bytes < ledger.sent_bytes / 10 * 22, "{} bytes were downloaded", ledger.received_bytes);
 
     fixture.load.acks.set(1);
     let took = fixture.restart(2, 3 * SECOND / 2);
@@ -220,7 +227,9 @@ fn latency_is_close_to_that_of_each_store_at_each_rate_and_restarts_succeed() {
     let mut too_slow = Vec::new();
     for rate in [30 * MB, 300 * MB, 1000 * MB] {
         for (name, store) in StoreProfile::NAMED {
-            if !measure_latency_and_check_restart(name, store, rate) {
+            // The bound assumes objects of 1 MiB. GCS does not allow enough PUTs and deletions for those at 1 GB/s.
+            let is_bound_reachable = store.put.requests_per_second.is_none_or(|limit| 2 * (rate >> 20) <= limit);
+            if !measure_latency_and_check_restart(name, store, rate) && is_bound_reachable {
                 too_slow.push((name, rate));
             }
             check_rolling_restart(store, rate);
@@ -255,6 +264,19 @@ fn follower_whose_memory_is_too_small_for_the_bucket_catches_up_directly() {
     fixture.load.acks.set(1);
     assert!(fixture.restart(2, 5 * SECOND) < 15 * SECOND);
     assert!(fixture.direct_bytes() > 300 * MB);
+}
+
+#[test]
+#[ignore = "slow"]
+fn broker_that_has_lost_its_disk_is_filled_faster_than_producers_write() {
+    let rate = 400 * MB;
+    let mut fixture = Fixture::start(StoreProfile::GCS, rate, led_by_first, &LARGE_HOST);
+    fixture.load.acks.set(1);
+    fixture.cluster.stop_broker(2);
+    fixture.cluster.lose_disk(2);
+    let took = fixture.start_after(2, 4 * SECOND);
+    println!("rejoined in {took:?}, {} bytes sent directly", fixture.direct_bytes());
+    assert!(took < 15 * SECOND && fixture.direct_bytes() < rate / 10);
 }
 
 #[test]

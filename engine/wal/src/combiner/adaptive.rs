@@ -8,7 +8,7 @@ use sakia_config::WalConfig;
 use sakia_io::{LogRateLimiter, now};
 use sakia_remote::cost::adaptive::{AdaptiveConfig, AdaptivePolicy, LoadSample, ModeSwitch, RelayedLoad};
 use sakia_remote::wal::pack::FrozenPlan;
-use sakia_remote::wal::pack::pacing::full_bytes;
+use sakia_remote::wal::pack::pacing::full_bytes_min;
 use tracing::info;
 
 use super::context::CombinerContext;
@@ -61,7 +61,7 @@ fn policy_config(wal: &WalConfig) -> AdaptiveConfig {
         prices: wal.prices.clone(),
         retention: wal.retention,
         interval: wal.upload_interval,
-        // The estimate must hold on a slow store too, whose objects are the smallest.
-        upload_bytes: full_bytes(0, wal.upload_interval, wal.upload_bytes),
+        // The estimate must hold on the slowest bucket too, whose objects are the smallest.
+        upload_bytes: full_bytes_min(wal.upload_interval, wal.upload_bytes),
     }
 }

@@ -132,15 +132,20 @@ impl Bucket {
             Err(_) => Err(StoreError::timeout(limit)),
         };
         match &result {
-            Ok(_) => self.pacing.borrow_mut().on_success(),
-            Err(StoreError::Transient { .. }) => self.pacing.borrow_mut().on_throttled(now().as_duration()),
-            Err(_) => {}
+            Ok(_) => {
+                self.pacing.borrow_mut().on_success();
+                self.record_success();
+                metrics.get_micros.record_time(now() - sent_at);
+            }
+            Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => self.record_success(),
+            Err(error) => {
+                if matches!(error, StoreError::Transient { .. }) {
+                    self.pacing.borrow_mut().on_throttled(now().as_duration());
+                }
+                self.record_failure(error);
+            }
         }
-        match &result {
-            Ok(_) | Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => self.record_success(),
-            Err(error) => self.record_failure(error),
-        }
-        result.inspect(|_| metrics.get_micros.record_time(now() - sent_at))
+        result
     }
 
     /// Records a conclusive response, which closes the circuit breaker.

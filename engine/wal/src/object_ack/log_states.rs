@@ -10,17 +10,22 @@ use sakia_log::{Log, snapshot};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 use sakia_replica::partition::Partition;
+use sakia_replication::limits::TRANSFER_DRAIN_TIMEOUT;
 
 use super::stream::{CHECKPOINT_LOGS_BYTES, report_omitted_states};
 use crate::RemoteWal;
 use crate::messages::{CheckpointLogStates, CombinerMessage};
 
-/// How long a takeover waits for its checkpoint. Without it, the successor has to read more objects.
-const TAKEOVER_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long after its start a takeover stops waiting for its checkpoint. Without it, the successor has to read more
+/// objects. A slow store gets all the time that the transfer has, except for a margin in which to propose it.
+const TAKEOVER_CHECKPOINT_TIMEOUT: Duration = TRANSFER_DRAIN_TIMEOUT.saturating_sub(Duration::from_millis(500));
 
-/// How long a checkpoint waits for the records below its log states to be uploaded. A state that takes longer goes into
-/// the next checkpoint, which doubles the replay of a successor.
-const UPLOAD_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a checkpoint waits at most for the records below its log states to be uploaded. A state that takes longer
+/// goes into the next checkpoint, which doubles the replay of a successor. A slow store gets all the time that a
+/// takeover has, except for a margin in which to write the checkpoint.
+const UPLOAD_TIMEOUT: Duration = TAKEOVER_CHECKPOINT_TIMEOUT.saturating_sub(Duration::from_millis(500));
+const _: () = assert!(!UPLOAD_TIMEOUT.is_zero());
+
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What each leader of a shard has contributed to WAL checkpoints.
@@ -85,13 +90,14 @@ pub(crate) fn checkpoint_for_takeover(wal: Rc<RemoteWal>, partition: Rc<Partitio
     // An earlier checkpoint may have omitted the state, so it is reported even if it has not changed.
     wal.log_states.remove(&partition.key());
     let generation = partition.generation();
+    let deadline = now() + TAKEOVER_CHECKPOINT_TIMEOUT;
     let committed = partition.replica().watch_log_committed();
     spawn(TaskPriority::Foreground, async move {
         if let Some(committed) = committed {
             let _ = committed.await;
         }
         let written = wal.slice_reader.request(|reply| CombinerMessage::WriteCheckpoint { reply });
-        let _ = timeout(TAKEOVER_CHECKPOINT_TIMEOUT, written).await;
+        let _ = timeout(deadline - now(), written).await;
         if partition.generation() == generation {
             partition.with_leader(|leader, replica| leader.on_checkpoint_finished(replica));
         }

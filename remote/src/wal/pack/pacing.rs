@@ -80,7 +80,7 @@ impl UploadPacing {
         self.successes_since_throttled = self.successes_since_throttled.saturating_add(1);
     }
 
-    /// Records that the bucket has told this broker to slow down.
+    /// Records that the bucket has throttled a request.
     pub fn on_throttled(&mut self, now: Duration) {
         let is_isolated = std::mem::take(&mut self.successes_since_throttled) >= ISOLATED_AFTER_SUCCESSES;
         if is_isolated || self.last_doubled_at.is_some_and(|at| now < at + THROTTLE_EPISODE) {
@@ -111,8 +111,13 @@ pub fn target_latency(interval: Duration) -> Duration {
 
 /// Returns the size of a full object for a bucket that takes `measured_bytes` in [`target_latency`].
 pub fn full_bytes(measured_bytes: usize, interval: Duration, upload_bytes: usize) -> usize {
+    measured_bytes.clamp(full_bytes_min(interval, upload_bytes), upload_bytes)
+}
+
+/// Returns the size of a full object on the slowest bucket.
+pub fn full_bytes_min(interval: Duration, upload_bytes: usize) -> usize {
     let in_window = (BYTES_PER_SECOND_MIN * interval.as_secs_f64()) as usize;
-    measured_bytes.max(FULL_BYTES_MIN).max(in_window).min(upload_bytes)
+    in_window.max(FULL_BYTES_MIN).min(upload_bytes)
 }
 
 #[cfg(test)]
@@ -137,7 +142,7 @@ mod tests {
     #[test]
     fn full_object_has_the_size_that_the_bucket_takes_in_a_window() {
         let pacing = &mut UploadPacing::default();
-        let ideal = StoreProfile::ideal(5 * MS, 4 * MS);
+        let ideal = StoreProfile::IDEAL;
         assert_eq!(converge(pacing, ideal, 100_000), 1024, "small objects prove nothing");
         assert_eq!(converge(pacing, ideal, usize::MAX), 8192);
         assert!((1800..2000).contains(&converge(pacing, StoreProfile::S3_EXPRESS, usize::MAX)));

@@ -15,6 +15,9 @@ use serde_json::Value;
 
 use crate::classify::error_chain;
 
+/// The parts of the bucket resource that [`settings_of`] reads.
+const FIELDS: &str = "versioning,softDeletePolicy,lifecycle,storageClass";
+
 pub(super) struct GcsSettingsReader {
     pub(super) url: GsUrl,
     pub(super) http: HttpClient,
@@ -25,7 +28,7 @@ impl GcsSettingsReader {
     pub(super) async fn read(&self, metrics: &StoreMetrics) -> Result<BucketSettings, StoreError> {
         let credential = self.credentials.get_credential().await.map_err(|error| failed(&error))?;
         let GsUrl { bucket, prefix, .. } = &self.url;
-        let uri = format!("{}/storage/v1/b/{bucket}?fields=versioning,softDeletePolicy,lifecycle", self.url.service());
+        let uri = format!("{}/storage/v1/b/{bucket}?fields={FIELDS}", self.url.service());
         let request = Request::get(uri).header(AUTHORIZATION, format!("Bearer {}", credential.bearer));
         let request = request.body(HttpRequestBody::empty()).map_err(|error| failed(&error))?;
         let response = self.http.execute(request).await;
@@ -65,12 +68,35 @@ fn settings_of(resource: &Value, prefix: &str) -> BucketSettings {
         let seconds = seconds.and_then(|seconds| seconds.parse().ok()).filter(|seconds| *seconds > 0);
         seconds.map(|seconds| KeepsDeleted::SoftDelete(Duration::from_secs(seconds)))
     };
-    let mut rules = resource["lifecycle"]["rule"].as_array().into_iter().flatten();
-    BucketSettings { keeps_deleted, has_expiry_rule: rules.any(|rule| expires_objects(rule, prefix)) }
+    BucketSettings { keeps_deleted, has_expiry_rule: has_expiry_rule(resource, prefix) }
 }
 
 /// Returns whether a lifecycle rule deletes live objects below `prefix` because of their age.
-fn expires_objects(rule: &Value, prefix: &str) -> bool {
+fn has_expiry_rule(resource: &Value, prefix: &str) -> bool {
+    let rules_that = |action: &'static str| {
+        let rules = resource["lifecycle"]["rule"].as_array().into_iter().flatten();
+        rules.filter(move |rule| rule["action"]["type"] == action && may_match_objects(rule, prefix))
+    };
+    // An object starts in the bucket's default class, and a rule may move it to another.
+    let mut classes = vec![storage_class(&resource["storageClass"])];
+    classes.extend(rules_that("SetStorageClass").map(|rule| storage_class(&rule["action"]["storageClass"])));
+    rules_that("Delete").any(|rule| {
+        let matched = rule["condition"]["matchesStorageClass"].as_array();
+        let covers_class = matched.is_none_or(|all| all.iter().any(|class| classes.contains(&storage_class(class))));
+        rule["condition"]["age"].is_number() && covers_class
+    })
+}
+
+/// Returns the name of a storage class. The legacy classes count as `STANDARD`, which is also the default.
+fn storage_class(name: &Value) -> &str {
+    match name.as_str() {
+        None | Some("MULTI_REGIONAL" | "REGIONAL" | "DURABLE_REDUCED_AVAILABILITY") => "STANDARD",
+        Some(name) => name,
+    }
+}
+
+/// Returns whether a lifecycle rule can match live objects below `prefix`, whatever their age and storage class.
+fn may_match_objects(rule: &Value, prefix: &str) -> bool {
     let condition = &rule["condition"];
     // Brokers write only live objects, with no suffix and no custom time.
     let conditions_of_other_objects = [
@@ -86,5 +112,5 @@ fn expires_objects(rule: &Value, prefix: &str) -> bool {
     let overlaps = |other: &str| prefix.starts_with(other) || other.starts_with(prefix);
     let covers_prefix =
         condition["matchesPrefix"].as_array().is_none_or(|all| all.iter().filter_map(Value::as_str).any(overlaps));
-    rule["action"]["type"] == "Delete" && condition["age"].is_number() && covers_prefix && !is_for_other_objects
+    covers_prefix && !is_for_other_objects
 }

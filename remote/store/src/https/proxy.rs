@@ -46,6 +46,8 @@ struct Proxies {
     https: Option<Result<Intercept, InvalidProxy>>,
     /// Intercepts the destinations that `NO_PROXY` does not list. Its own proxy is a placeholder.
     scope: Matcher,
+    /// The value of `NO_PROXY`, for the entries with a port, which the matcher does not support.
+    excluded: String,
 }
 
 impl Proxies {
@@ -62,7 +64,8 @@ impl Proxies {
         Self {
             http: proxy(["HTTP_PROXY", "http_proxy"]),
             https: proxy(["HTTPS_PROXY", "https_proxy"]),
-            scope: Matcher::builder().all("proxy").no(excluded).build(),
+            scope: Matcher::builder().all("proxy").no(excluded.clone()).build(),
+            excluded,
         }
     }
 
@@ -71,8 +74,16 @@ impl Proxies {
         let is_direct = proxy.is_none()
             || is_loopback(destination)
             || is_metadata_service(destination)
-            || self.scope.intercept(destination).is_none();
+            || self.scope.intercept(destination).is_none()
+            || self.excludes_port(destination);
         if is_direct { Ok(None) } else { proxy.clone().transpose() }
+    }
+
+    fn excludes_port(&self, destination: &Uri) -> bool {
+        let default_port = if destination.scheme_str() == Some("https") { 443 } else { 80 };
+        let port = destination.port_u16().unwrap_or(default_port);
+        let authority = format!("{}:{port}", destination.host().unwrap_or_default());
+        self.excluded.split(',').any(|entry| entry.trim().eq_ignore_ascii_case(&authority))
     }
 }
 
@@ -113,6 +124,9 @@ mod tests {
             ("example.com", "https://counterexample.com", "http://a:1/"),
             ("10.0.0.0/8", "https://10.1.2.3", "direct"),
             ("10.0.0.0/8", "https://11.1.2.3", "http://a:1/"),
+            ("other, 10.1.2.3:9000", "https://10.1.2.3:9000", "direct"),
+            ("store:443", "https://store", "direct"),
+            ("store:9000", "https://store:9001", "http://a:1/"),
             ("*", "https://store", "direct"),
             ("*", "https://10.1.2.3", "direct"),
             ("*", "https://[2001:db8::1]", "direct"),

@@ -78,6 +78,10 @@ pub(super) enum LocationError {
     InvalidProfile(String),
     #[error("the AWS profile {0:?} does not exist; create it, or correct AWS_PROFILE")]
     MissingProfile(String),
+    #[error("{found} is set, but would be ignored; set {expected} instead, or unset it")]
+    IgnoredVariable { found: &'static str, expected: &'static str },
+    #[error("AWS_USE_FIPS_ENDPOINT must be true or false")]
+    InvalidFipsVariable,
 }
 
 impl BucketLocation {
@@ -152,10 +156,32 @@ impl AwsSettings {
             uses_dual_stack: config.use_dual_stack().unwrap_or(false),
             ca_bundle: s3_setting(&config, "AWS_CA_BUNDLE", "ca_bundle").map(PathBuf::from),
         };
+        if url.endpoint.is_none() && settings.endpoint.is_none() {
+            check_variables()?;
+        }
         if [&url.region, &url.endpoint, &settings.region, &settings.endpoint].iter().all(|it| it.is_none()) {
             settings.region = Box::pin(instance_region(http)).await;
         }
         Ok(settings)
+    }
+}
+
+/// Fails if a variable that the SDK ignores was meant to keep requests away from the default endpoint of AWS.
+fn check_variables() -> Result<(), LocationError> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    // Other clients read these names.
+    for (found, expected) in [
+        ("AWS_ENDPOINT", "AWS_ENDPOINT_URL"),
+        ("AWS_S3_ENDPOINT", "AWS_ENDPOINT_URL"),
+        ("AWS_DEFAULT_PROFILE", "AWS_PROFILE"),
+    ] {
+        if variable(found).is_some() && variable(expected).is_none() {
+            return Err(LocationError::IgnoredVariable { found, expected });
+        }
+    }
+    match variable("AWS_USE_FIPS_ENDPOINT") {
+        Some(value) if value.to_ascii_lowercase().parse::<bool>().is_err() => Err(LocationError::InvalidFipsVariable),
+        _ => Ok(()),
     }
 }
 

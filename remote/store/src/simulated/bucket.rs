@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sakia_io::Instant;
+use sakia_io::sim::Random;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{CONNECTION_IDLE_MAX, LIST_KEYS_MAX};
 use sakia_remote::profile::{RequestGate, RoutineError, StoreProfile};
@@ -56,31 +57,14 @@ pub(super) struct State {
     pub(super) faults: Faults,
     profile: StoreProfile,
     gate: RequestGate,
-    random: SplitMix64,
-}
-
-struct SplitMix64(u64);
-
-impl SplitMix64 {
-    fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
+    random: Random,
+    /// The position of the bit that was flipped in the last corrupt response.
+    last_flipped_bit: Option<u64>,
 }
 
 pub(super) struct BucketResponse<T> {
     pub(super) result: Result<T, StoreError>,
     pub(super) response_lost: bool,
-}
-
-fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
-    let bit = (bit % (super::length(bytes) * 8)).into_usize();
-    let mut flipped = BytesMut::from(&bytes[..]);
-    flipped[bit / 8] ^= 1 << (bit % 8);
-    flipped.freeze()
 }
 
 impl State {
@@ -91,18 +75,31 @@ impl State {
             faults: Faults::default(),
             gate: RequestGate::new(&profile),
             profile,
-            random: SplitMix64(seed),
+            random: Random::seeded(seed),
+            last_flipped_bit: None,
         }
     }
 
+    /// Flips another bit than the last time, because readers take two equal responses for the stored bytes.
+    fn flip_bit(&mut self, bytes: &Bytes, random: u64) -> Bytes {
+        let bits = super::length(bytes) * 8;
+        let drawn = random % bits;
+        let bit = if self.last_flipped_bit == Some(drawn) { (drawn + 1) % bits } else { drawn };
+        self.last_flipped_bit = Some(bit);
+        let mut flipped = BytesMut::from(&bytes[..]);
+        flipped[(bit / 8).into_usize()] ^= 1 << (bit % 8);
+        flipped.freeze()
+    }
+
     fn hits(&mut self, per_mille: u32) -> bool {
-        per_mille > 0 && self.random.draw() % 1000 < u64::from(per_mille)
+        per_mille > 0 && self.random.ratio(u64::from(per_mille), 1000)
     }
 
     pub(super) fn draw_latency(&mut self, verb: Verb, bytes: u64) -> Duration {
-        let mut latency = self.profile.draw_latency(verb, bytes, || self.random.draw());
+        let mut latency = self.profile.draw_latency(verb, bytes, || self.random.next_u64());
         if self.profile.faults.is_none() {
-            let thousandths = u32::try_from(800 + self.random.draw() % 801).expect("below 1601");
+            // Requests overtake each other on an ideal store too.
+            let thousandths = u32::try_from(self.random.within(800..1601)).expect("below 1601");
             latency = latency * thousandths / 1000;
         }
         let stall = if self.hits(self.faults.stalls_per_mille) { STALL } else { Duration::ZERO };
@@ -165,7 +162,7 @@ impl State {
         let admitted = if self.hits(self.faults.slow_downs_per_mille) {
             Err(RoutineError::SlowDown)
         } else {
-            self.gate.admit(verb, now.as_duration(), || self.random.draw())
+            self.gate.admit(verb, now.as_duration(), || self.random.next_u64())
         };
         admitted.map_err(|error| match error {
             RoutineError::SlowDown => StoreError::Transient { reason: "503 SlowDown".to_owned() },
@@ -202,7 +199,7 @@ impl State {
             return Err(StoreError::NotFound);
         }
         let short = self.hits(self.faults.short_gets_per_mille);
-        let flipped = self.hits(self.faults.corrupt_gets_per_mille).then(|| self.random.draw());
+        let flipped = self.hits(self.faults.corrupt_gets_per_mille).then(|| self.random.next_u64());
         let object = &self.objects.get(key).ok_or(StoreError::NotFound)?.bytes;
         let length = super::length(object);
         if range.end > length {
@@ -212,7 +209,7 @@ impl State {
             return Err(StoreError::InvalidResponse { reason: "response body is one byte too short".to_owned() });
         }
         let requested = object.slice(range.start.into_usize()..range.end.into_usize());
-        Ok(flipped.map_or(requested.clone(), |bit| flip_bit(&requested, bit)))
+        Ok(flipped.map_or(requested.clone(), |random| self.flip_bit(&requested, random)))
     }
 
     pub(super) fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Listing {

@@ -245,8 +245,14 @@ fn ledger_count_is_between_client_responses_and_attempts() {
         run(seed, async move {
             for sequence in 0..20 {
                 let object = sample(sequence);
-                let outcome = upload(&store, &object, RetryPolicy { attempts_max: 100, ..long_retry_policy() }).await;
-                outcome.expect("retries overcome the injected faults");
+                // An upload fails after its second invalid response, however many attempts it has left.
+                let policy = RetryPolicy { attempts_max: 100, ..long_retry_policy() };
+                while let Err(error) = upload(&store, &object, policy).await {
+                    assert!(matches!(
+                        error,
+                        PutError::RetriesExhausted { last: StoreError::InvalidResponse { .. }, .. }
+                    ));
+                }
                 for _ in 0..3 {
                     // Only the request counts matter here, not the result.
                     let _ = store.get(object.key(), 0..10).await;

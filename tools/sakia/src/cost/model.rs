@@ -101,7 +101,7 @@ pub(super) struct SettingArgs {
     /// Override a config from the file or the environment, such as a price; may be repeated
     #[arg(long = "override", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
-    /// List prices to use [default: those of remote.wal.storage.url, or s3-express without one]
+    /// Store whose list prices and timing to use [default: that of remote.wal.storage.url, or s3-express without one]
     #[arg(long, value_parser = PossibleValuesParser::new(price_list::NAMES))]
     store: Option<String>,
     /// Sets remote.wal.log.manager.combiner.task.interval.ms
@@ -288,7 +288,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         };
         let switches = values.and_then(|values| describe_switches(&values, verdict == "saves"));
         let switches = switches.map(|text| text + "\n").unwrap_or_default();
-        let latency = added_latency.map(|ms| format!("With acks=all, producers wait about {ms} ms longer.\n"));
+        let latency = added_latency.map(|ms| format!("With acks=all, producers wait at least {ms} ms longer.\n"));
         let latency = latency.unwrap_or_default();
         let relayed = if has_relays { " but not those for relayed records" } else { "" };
         let one_replica = one_replica.map(describe_one_replica);

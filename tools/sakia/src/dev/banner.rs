@@ -25,7 +25,7 @@ pub(super) fn text(
     let [put, get] = [round_trip.put, round_trip.get].map(format::duration);
     let _ = writeln!(out, "I/O       {io}");
     let _ = writeln!(out, "bucket    PUT {put} + GET {get} for {} KB, measured at startup", OBJECT_BYTES / 1000);
-    let _ = writeln!(out, "prices    the local bucket simulates the store {store}; tiered storage is priced as s3");
+    let _ = writeln!(out, "prices    the remote WAL is priced as {store}, and tiered storage as s3");
     if let Some(rate) = layout.load_rate {
         let rate = format::byte_rate(rate as f64);
         let _ = writeln!(out, "load      {rate} to the topic {0}, read by the group {0}", super::load::NAME);

@@ -37,7 +37,12 @@ pub(super) fn measure(url: &str) -> Result<RoundTrip, CliError> {
     let rounds = store::block_on_shard(move || async move {
         let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
-            rounds.push(round(&bucket).await?);
+            // Like the store that it imitates, the bucket fails an occasional request.
+            let times = match round(&bucket).await {
+                Ok(times) => times,
+                Err(_) => round(&bucket).await?,
+            };
+            rounds.push(times);
         }
         Ok::<_, StoreError>(rounds)
     })?;

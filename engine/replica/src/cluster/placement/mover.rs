@@ -17,8 +17,10 @@ use crate::placement::{Access, ShardId};
 /// How long a move waits for the partition's background work to end. Requests continue meanwhile.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long appends are paused at most while the earlier ones complete. This exceeds a PUT to a standard bucket.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The bounds of how long appends stay paused while the earlier ones complete. That takes a PUT and a GET, so the limit
+/// is half of `remote.wal.fallback.after.ms`, which an operator raises for a slow store.
+const DRAIN_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// How long each step may take while reads are paused too.
 pub(super) const HANDOFF_STEP_TIMEOUT: Duration = Duration::from_millis(100);
@@ -80,8 +82,9 @@ impl PlacementManager {
     /// Pauses all requests for a partition so that it can be detached, and returns the exclusive handoff lock.
     pub(super) async fn pause_and_drain(&self, key: TopicIdPartition, from: ShardId) -> Result<Permit, MoveError> {
         self.pause(key, Access::Append).await?;
+        let limit = (self.context.config.wal.fallback_after / 2).clamp(DRAIN_TIMEOUT_MIN, DRAIN_TIMEOUT_MAX);
         // Fetches continue during the drain, because the followers have to acknowledge the last records.
-        self.call(from, |reply| PlacementUpdate::Drain { key, limit: DRAIN_TIMEOUT, reply }).await?;
+        self.call(from, |reply| PlacementUpdate::Drain { key, limit, reply }).await?;
         let handoff = timeout(HANDOFF_STEP_TIMEOUT, self.context.handoff_lock.begin_handoff()).await;
         let handoff = handoff.map_err(|_| MoveError::Busy)?;
         self.pause(key, Access::Read).await?;

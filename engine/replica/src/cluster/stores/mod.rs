@@ -94,7 +94,7 @@ declare_metrics! {
         /// 1 while this broker's URL for a store points to a location that does not belong to the cluster.
         foreign: Gauges = metric("sakia_store_foreign").labels(&["store"]),
         /// 1 while a store bills for deleted objects, because of `versioning` or `soft_delete`. The reason is
-        /// `assumed_soft_delete` if the broker may not read the settings of a GCS bucket.
+        /// `assumed_soft_delete` if the broker is denied access to the settings of a GCS bucket.
         keeps_deleted: Gauges = metric("sakia_store_keeps_deleted").labels(&["store", "reason"]),
         /// 1 while a lifecycle rule of a store is known to expire this broker's objects.
         expiry_rule: Gauges = metric("sakia_store_expiry_rule").labels(&["store"]),

@@ -10,13 +10,15 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_remote::wal::direct_replication::DirectReplicationReason;
 use sakia_remote::wal::fetch_tags::FetchPreference;
-use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, missing_objects, plan};
+use sakia_replication::fetch_plan::{
+    FetchPlanContext, check_fetch, contiguous_references, early_references, missing_objects, plan,
+};
 use sakia_replication::limits::InFlightLimit;
 use sakia_replication::read_ahead::{MissingObjects, ReadAheadLimit};
 use sakia_replication::truncation::EpochEndOffset;
 use sakia_replication::{
-    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, LeaderLog, ReplicaFetch,
-    ReplicaFetchError, ResponseBudget,
+    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, IndexedSlice, LeaderLog,
+    ReplicaFetch, ReplicaFetchError, ResponseBudget,
 };
 use usize_cast::FromUsize;
 
@@ -32,6 +34,8 @@ pub(crate) const UNSETTLED_READ_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct PlannedFetch {
     pub(crate) fetch_offset: Offset,
     pub(crate) plan: FetchPlan,
+    /// The slices to refer to: those of the plan that the follower has not received early, and further early ones.
+    pub(crate) references: Vec<IndexedSlice>,
     pub(crate) missing_objects: Option<MissingObjects>,
     pub(crate) throttle: SendThrottle,
     /// Whether the follower is a new or throttled replica, which advances at a pace of its own.
@@ -110,16 +114,17 @@ impl Leader {
 
         let throttle = self.throttle(replica, params.broker, now);
         let is_paced = is_new || throttle.is_active();
-        let planned = |plan, missing_objects| {
-            Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, missing_objects, throttle, is_paced })
+        let planned = |plan, references, missing_objects| {
+            Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, references, missing_objects, throttle, is_paced })
         };
+        let wait = |until| planned(FetchPlan::Empty { until }, Vec::new(), None);
         match self.fills.check_start(replica, &fetch, now) {
             FillStart::Proceed => {}
-            FillStart::Wait => return planned(FetchPlan::Empty { until: None }, None),
+            FillStart::Wait => return wait(None),
             FillStart::Skip => return Err(Rejection::Invalid(ReplicaFetchError::OutOfRange)),
         }
         if let Some(until) = throttle.follower_delay(&params.quota, now) {
-            return planned(FetchPlan::Empty { until: Some(until) }, None);
+            return wait(Some(until));
         }
         let situation = FetchPlanContext {
             key: replica.key,
@@ -140,7 +145,7 @@ impl Leader {
         match plan {
             FetchPlan::Direct { .. } => {
                 if let Some(until) = throttle.leader_delay(replica, now) {
-                    return planned(FetchPlan::Empty { until: Some(until) }, None);
+                    return wait(Some(until));
                 }
             }
             FetchPlan::References(_) => self.direct_replication.leave(params.broker),
@@ -153,7 +158,18 @@ impl Leader {
             }
             FetchPlan::Empty { .. } => {}
         }
-        planned(plan, if is_paced { None } else { missing_objects(&checked, situation) })
+        let mut references = contiguous_references(&plan, situation);
+        if is_paced {
+            return planned(plan, references, None);
+        }
+        let missing_objects = missing_objects(&checked, situation);
+        let early = early_references(&checked, &plan, situation, budget);
+        if !early.is_empty() {
+            self.state.on_referenced_early(params.broker, params.position, &early);
+            self.read_replicas.on_referenced_early(params.broker, params.position, &early);
+            references.extend(early);
+        }
+        planned(plan, references, missing_objects)
     }
 
     /// Decides when a follower that has been served must be served again. `replan_at` is the deadline of its plan.

@@ -114,7 +114,7 @@ fn gcs_soft_delete_and_versioning_are_read_or_assumed() {
         ("403 F", "", Some(KeepsDeleted::AssumedSoftDelete)),
         ("404 N", "", None),
     ] {
-        assert_eq!(gcs_settings(status, body).expect("an answer").keeps_deleted, expected, "{status} {body}");
+        assert_eq!(gcs_settings(status, body).expect("a valid response").keeps_deleted, expected, "{status} {body}");
     }
     assert!(gcs_settings("503 S", "").is_err() && gcs_settings("200 OK", "{").is_err());
 }
@@ -130,6 +130,27 @@ fn gcs_lifecycle_rule_counts_only_if_it_deletes_live_objects_of_the_prefix() {
     ] {
         let rule = format!(r#"{{"action": {{"type": "{action}"}}, "condition": {{{condition}}}}}"#);
         let settings = gcs_settings("200 OK", &format!(r#"{{"lifecycle": {{"rule": [{rule}]}}}}"#));
-        assert_eq!(settings.expect("an answer").has_expiry_rule, expected, "{rule}");
+        assert_eq!(settings.expect("a valid response").has_expiry_rule, expected, "{rule}");
+    }
+}
+
+#[test]
+fn gcs_lifecycle_rule_counts_only_for_storage_classes_that_objects_can_have() {
+    let transition = |prefix: &str| {
+        let action = r#"{"type": "SetStorageClass", "storageClass": "COLDLINE"}"#;
+        format!(r#", {{"action": {action}, "condition": {{"age": 30, "matchesPrefix": ["{prefix}"]}}}}"#)
+    };
+    for (default_class, deleted_class, other_rule, expected) in [
+        ("STANDARD", "STANDARD", String::new(), true),
+        ("REGIONAL", "STANDARD", String::new(), true),
+        ("STANDARD", "COLDLINE", String::new(), false),
+        ("COLDLINE", "COLDLINE", String::new(), true),
+        ("STANDARD", "COLDLINE", transition("p/"), true),
+        ("STANDARD", "COLDLINE", transition("photos/"), false),
+    ] {
+        let condition = format!(r#"{{"age": 90, "matchesStorageClass": ["ARCHIVE", "{deleted_class}"]}}"#);
+        let rules = format!(r#"[{{"action": {{"type": "Delete"}}, "condition": {condition}}}{other_rule}]"#);
+        let body = format!(r#"{{"storageClass": "{default_class}", "lifecycle": {{"rule": {rules}}}}}"#);
+        assert_eq!(gcs_settings("200 OK", &body).expect("a valid response").has_expiry_rule, expected, "{body}");
     }
 }

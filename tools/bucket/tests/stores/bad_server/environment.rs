@@ -45,7 +45,7 @@ fn read_if_child() -> bool {
 }
 
 /// Runs the current test in a child process that has only credentials and `variables`, and returns its outcome.
-/// `{server}` in the URL or in a value stands for `server`.
+/// `{server}` in the URL or in a value is replaced with `server`.
 fn outcome_of_child(server: SocketAddr, url: &str, variables: Variables<'_>) -> String {
     let defaults = [
         (URL, url),
@@ -80,13 +80,13 @@ fn only_request(server: &MockServer, url: &str, variables: Variables<'_>) -> Str
     request.clone()
 }
 
-fn refused_tunnel() -> String {
+fn rejected_tunnel() -> String {
     response("403 Forbidden", "", "")
 }
 
 /// Returns the host and port to which a read would go over TLS.
 fn destination(url: &str, variables: Variables<'_>) -> String {
-    let proxy = MockServer::new(vec![refused_tunnel()]);
+    let proxy = MockServer::new(vec![rejected_tunnel()]);
     let outcome = outcome_of_child(proxy.address, url, &[variables, &[("HTTPS_PROXY", "{server}")]].concat());
     let [request] = &proxy.requests()[..] else { panic!("{outcome}") };
     request.split(' ').nth(1).expect("a request line").to_owned()
@@ -103,6 +103,25 @@ fn region_comes_from_the_url_then_the_variables_then_the_profile() {
     assert_eq!(destination("s3://wal", &all), "wal.s3.eu-west-1.amazonaws.com:443");
     assert_eq!(destination("s3://wal", &all[1..]), "wal.s3.eu-west-2.amazonaws.com:443");
     assert_eq!(destination("s3://wal", &all[2..]), "wal.s3.sa-east-1.amazonaws.com:443");
+}
+
+#[test]
+fn variable_that_would_be_ignored_sends_no_request_to_aws() {
+    if read_if_child() {
+        return;
+    }
+    for (name, value, advice) in [
+        ("AWS_ENDPOINT", "https://store", "set AWS_ENDPOINT_URL"),
+        ("AWS_S3_ENDPOINT", "https://store", "set AWS_ENDPOINT_URL"),
+        ("AWS_DEFAULT_PROFILE", "private", "set AWS_PROFILE"),
+        ("AWS_USE_FIPS_ENDPOINT", "1", "must be true or false"),
+    ] {
+        let proxy = MockServer::new(vec![rejected_tunnel()]);
+        let variables = [(name, value), ("AWS_REGION", "us-east-1"), ("HTTPS_PROXY", "{server}")];
+        let outcome = outcome_of_child(proxy.address, "s3://wal", &variables);
+        assert!(outcome.contains(advice) && proxy.requests().is_empty(), "{name}: {outcome}");
+    }
+    assert_eq!(destination("s3://wal?endpoint=https://url", &[("AWS_ENDPOINT", "https://store")]), "url:443");
 }
 
 #[test]
@@ -168,7 +187,7 @@ fn uncertain_destination_or_protection_is_an_error_before_any_request() {
         return;
     }
     let broken_home = home_with("broken-home", &[("config", "[default\nendpoint_url = https://store\n")]);
-    let proxy = MockServer::new(vec![refused_tunnel()]);
+    let proxy = MockServer::new(vec![rejected_tunnel()]);
     let url = "s3://wal?region=eu-west-1";
     for (url, variable, remedy) in [
         ("s3://wal", ("AWS_REGION", ""), "set `region` in the URL, AWS_REGION"),
@@ -226,7 +245,7 @@ fn failure_of_a_proxy_names_it_without_its_password() {
     if read_if_child() {
         return;
     }
-    let proxy = MockServer::new(vec![refused_tunnel()]);
+    let proxy = MockServer::new(vec![rejected_tunnel()]);
     for url in ["s3://wal?region=eu-west-1", "gs://wal", "az://account/wal"] {
         let outcome = outcome_of_child(proxy.address, url, &[("HTTPS_PROXY", PROXY_WITH_PASSWORD)]);
         assert!(outcome.contains(&format!("proxy http://{}", proxy.address)), "{outcome}");

@@ -250,9 +250,12 @@ fn bucket_price(
     let sum = |of: fn(&PartitionLoad<'_>) -> f64| loads.iter().map(|load| of(load)).sum::<f64>();
     let rate = sum(|load| load.rate);
     let followers = (sum(|load| load.rate * (load.sample.replicas.len() - 1) as f64) / rate).round() as u32;
+    // Partitions with a lower replication factor use some of the followers of those with the highest.
+    let follower_brokers = saturating_count(loads.iter().map(|load| load.sample.replicas.len() - 1).max()?);
     let workload = Workload {
         request_bytes: rate / sum(|load| load.rate / load.batch_bytes),
         partitions: saturating_count(loads.len()),
+        follower_brokers,
         store: StoreProfile::for_prices(prices),
         ..Workload::new(rate, followers)
     };
@@ -264,7 +267,7 @@ fn bucket_price(
     let clients =
         Clients { zones: zones.count, rack_aware_producers: false, consumer_groups: 0, rack_aware_consumers: false };
     // A broker relays to the leaders that it follows, and it follows as many as it has followers.
-    let relays = RelayEstimate::of(&workload, clients, followers, settings, prices);
+    let relays = RelayEstimate::of(&workload, clients, follower_brokers, settings, prices);
     Some(BucketPrice {
         replication: bucket / rate,
         relays: relays.bucket / rate,

@@ -74,7 +74,7 @@ impl EstimateReport {
         let (verdict, mut summary) = judge(&total);
         if let Some(latency) = prediction.added_latency {
             let latency = format::duration(latency);
-            summary += &format!(" The bucket would add about {latency} to a write with acks=all.");
+            summary += &format!(" The bucket would add at least {latency} to a write with acks=all.");
         }
         if !sample.warnings.is_empty() || prediction.topics.iter().any(|topic| topic.batch_bytes.is_none()) {
             summary += " Part of the cluster could not be observed, so read the warnings and assumptions first.";
@@ -174,9 +174,12 @@ fn judge(total: &Total) -> (Verdict, String) {
         }
         (Verdict::Pays, text + ".")
     } else if pays(total.sakia_tuned) {
-        let saving = saving(total.sakia_tuned);
-        let text =
-            format!("{today} Sakia would not pay with unchanged clients. The settings below would save {saving}.");
+        let unchanged = if total.sakia < total.kafka {
+            format!("With unchanged clients, Sakia would save only {}.", saving(total.sakia))
+        } else {
+            "Sakia would not pay with unchanged clients.".to_owned()
+        };
+        let text = format!("{today} {unchanged} The settings below would save {}.", saving(total.sakia_tuned));
         (Verdict::PaysIfTuned, text)
     } else if total.sakia_tuned < total.kafka {
         let saving = saving(total.sakia_tuned);

@@ -99,7 +99,7 @@ fn added_latency_of_the_store_is_shown_beside_the_saving() {
         let report = estimate(&three_zones(30.0 * MB), &[store]);
         let latency_ms = json!(report)["added_latency_ms"].as_f64().unwrap();
         assert!(expected_ms.contains(&latency_ms), "{store}: {latency_ms}");
-        assert!(report.to_html().unwrap().contains("The bucket would add about"));
+        assert!(report.to_html().unwrap().contains("The bucket would add at least"));
     }
     assert_eq!(estimate(&three_zones(MB), &[]).added_latency_ms, None);
 }
