@@ -100,5 +100,6 @@ fn handle_incremental_fetch(session: &mut ReplicaFetchSession, number: u64, requ
         ends.into_iter().enumerate().filter_map(|(row, end)| session.watermark_update(row, end, Offset::ZERO));
     let updates = updates.collect();
     let named = (0..PARTITIONS.unsigned_abs()).collect();
-    WalResponse { mode: ResponseMode::References, objects: Vec::new(), referenced: named, updates }.encode()
+    WalResponse { mode: ResponseMode::References, objects: Vec::new(), referenced: named, lagging: Vec::new(), updates }
+        .encode()
 }

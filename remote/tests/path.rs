@@ -148,9 +148,13 @@ fn check_follower(broker: i32, objects: &[FrozenObject], partitions: &[Partition
         let Some(get_end) = object.get_end(BrokerId::new(broker)) else { continue };
         let named = ReferencedObject { get_end, ..ReferencedObject::whole(object.reference()) };
         // Round-trip the reference through a fetch response.
-        let referenced = IndexSet::default();
-        let updates = Vec::new();
-        let response = WalResponse { mode: ResponseMode::References, objects: vec![named], referenced, updates };
+        let response = WalResponse {
+            mode: ResponseMode::References,
+            objects: vec![named],
+            referenced: IndexSet::default(),
+            lagging: Vec::new(),
+            updates: Vec::new(),
+        };
         let named = WalResponse::decode(&response.encode()).expect("valid").objects.remove(0);
         let stored = Bytes::from(object.put().parts.concat());
         let fetched = stored.slice(..named.get_end.into_usize());

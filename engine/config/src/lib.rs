@@ -33,6 +33,7 @@ mod loggers;
 mod memory;
 mod mirror;
 mod prices;
+mod protection;
 mod quota;
 mod reference;
 mod secrets;

@@ -2,11 +2,11 @@
 //!
 //! Operators reuse their Kafka config files, so a key is accepted if ignoring it is safe. If an operator could rely on
 //! the key to protect data or to restrict access, only the value that matches Sakia's behavior is accepted.
-//! The same holds for a key of a plugin or of another product that requests encryption or FIPS mode.
+//! The same holds for a key of a plugin or of another product that requests [protection](crate::protection).
 
 use std::fmt::Write as _;
 
-use crate::keys::LISTENER_PREFIX;
+use crate::protection::unmet_protection;
 
 /// The outcome of setting an unsupported key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,34 +19,6 @@ pub(crate) enum Verdict {
 }
 
 pub(crate) const PLUGIN_KEY_REASON: &str = "This key configures a Kafka plugin. Sakia has built-in remote storage.";
-
-const ENCRYPTION_KEY_REASON: &str = "It requests encryption, which Sakia would not apply. Remove it, and use `sse` and \
-    `sse-kms-key-id` in an s3:// URL, the default encryption of the bucket, or encrypted drives.";
-
-const FIPS_KEY_REASON: &str = "Sakia's cryptography is not FIPS validated. Remove it. AWS_USE_FIPS_ENDPOINT=true \
-    selects the FIPS endpoints of S3.";
-
-/// Returns why a key of another product must not be ignored, if its name promises protection and it is turned on.
-fn unmet_protection(name: &str, value: &str) -> Option<&'static str> {
-    // Operators name their listeners and config providers freely. A single word may be a stray line of a secret.
-    if name.starts_with(LISTENER_PREFIX) || name.starts_with("config.providers.") || !name.contains(['.', '_']) {
-        return None;
-    }
-    // These keys do nothing without `rsm.config.encryption.enabled`.
-    if name.starts_with("rsm.config.encryption.key.") {
-        return None;
-    }
-    if ["", "0", "no", "false", "none", "off", "disabled"].iter().any(|off| value.trim().eq_ignore_ascii_case(off)) {
-        return None;
-    }
-    name.to_ascii_lowercase().split(['.', '_', '-']).find_map(|word| {
-        if word.contains("encrypt") || word.starts_with("sse") || word.starts_with("kms") {
-            Some(ENCRYPTION_KEY_REASON)
-        } else {
-            word.starts_with("fips").then_some(FIPS_KEY_REASON)
-        }
-    })
-}
 
 pub(crate) struct UnsupportedKeys {
     /// The prefixes of the keys that Kafka passes to its tiered storage plugins.

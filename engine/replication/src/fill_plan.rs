@@ -12,14 +12,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
-use usize_cast::IntoUsize;
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::fetch_plan::{
     FallbackReason, FetchPlan, FetchPlanContext, ReplicaFetch, ResponseBudget, SentStatus, direct, requires_direct,
     sent_status,
 };
-use super::limits::{FILL_OBJECTS_AHEAD_MAX, FILL_START_TIMEOUT, FILL_TIMEOUT_FACTOR};
+use super::limits::{FILL_OBJECT_BYTES, FILL_OBJECTS_AHEAD, FILL_START_TIMEOUT, FILL_TIMEOUT_FACTOR};
 use super::progress::DeliveryMode;
+use super::read_ahead::{DIRECT_PERIODS, PERIODS_WITHOUT_GAIN_MAX};
 use super::wal_index::IndexedSlice;
 
 /// The most that one interval between two fetches counts towards [`FILL_START_TIMEOUT`]. A replica that does not fetch,
@@ -46,6 +47,17 @@ struct StartWait {
     elapsed: Duration,
 }
 
+/// The period over which a replica's progress is compared with the leader's.
+#[derive(Clone, Copy, Debug)]
+struct PacePeriod {
+    started_at: Duration,
+    /// The bytes that the leader had appended by then.
+    earlier_appended_bytes: u64,
+    copied_bytes: u64,
+    /// How many periods before this one, in a row, the replica has not gained with the largest window.
+    periods_without_gain: u32,
+}
+
 #[derive(Clone, Debug)]
 struct FillRange {
     offsets: Range<Offset>,
@@ -63,8 +75,13 @@ pub struct ReplicaFill {
     /// `None` once the replica has begun to copy records.
     start: Option<StartWait>,
     fetch_offset: Offset,
-    /// At most [`FILL_OBJECTS_AHEAD_MAX`].
+    /// At most `objects_ahead`.
     ranges: VecDeque<FillRange>,
+    objects_ahead: usize,
+    /// `None` while the replica is throttled or uses direct replication.
+    period: Option<PacePeriod>,
+    /// The end of a period of direct replication for a replica that could not keep pace.
+    direct_until: Option<Duration>,
     /// The records below this offset cannot be uploaded.
     direct_below: Offset,
 }
@@ -79,6 +96,9 @@ impl ReplicaFill {
             start: Some(StartWait::default()),
             fetch_offset: Offset::ZERO,
             ranges: VecDeque::new(),
+            objects_ahead: *FILL_OBJECTS_AHEAD.start(),
+            period: None,
+            direct_until: None,
             direct_below: Offset::ZERO,
         }
     }
@@ -123,6 +143,7 @@ impl ReplicaFill {
     ) -> FetchPlan {
         let offset = fetch.fetch_offset;
         self.advance_to(offset);
+        self.direct_until.take_if(|until| *until <= context.now);
         let Some(progress) = context.follower else { return FetchPlan::Empty { until: None } };
         let send_directly = |reason| direct(offset, context.leader.written_offset(), reason);
         let context = FetchPlanContext { fallback_after: context.fallback_after * FILL_TIMEOUT_FACTOR, ..context };
@@ -132,6 +153,7 @@ impl ReplicaFill {
             }
             SentStatus::TimedOut => return send_directly(FallbackReason::NoProgress),
             _ if requires_direct(fetch) => return send_directly(FallbackReason::FollowerRequested),
+            _ if self.direct_until.is_some() => return send_directly(FallbackReason::NoProgress),
             _ if offset < self.direct_below => return send_directly(FallbackReason::Compacted),
             SentStatus::InFlight { next, until, .. } => (next, Some(until)),
             SentStatus::Nothing => (offset, None),
@@ -139,7 +161,7 @@ impl ReplicaFill {
         // Large batches make larger objects, of which the replica can buffer fewer.
         let mut unwritten_bytes = 0;
         let fitting = self.ranges.iter().take_while(|range| {
-            let fits = unwritten_bytes < context.in_flight_limit.bytes;
+            let fits = unwritten_bytes < self.window_bytes();
             unwritten_bytes += range.slice.map_or(0, |slice| slice.raw_length.into_usize());
             fits
         });
@@ -157,9 +179,62 @@ impl ReplicaFill {
         }
     }
 
+    /// Doubles the window if one window per PUT and GET hardly exceeds what the partition receives. A replica that
+    /// keeps falling behind with the largest window uses direct replication for a while (R12).
+    ///
+    /// `appended_bytes` counts all bytes that the leader has appended. `memory_bytes` bounds the window, and is `None`
+    /// for a throttled replica, which is not meant to keep pace.
+    pub fn keep_pace(
+        &mut self,
+        appended_bytes: u64,
+        memory_bytes: Option<usize>,
+        fallback_after: Duration,
+        now: Duration,
+    ) {
+        let Some(memory_bytes) = memory_bytes.filter(|_| self.direct_until.is_none()) else {
+            self.period = None;
+            return;
+        };
+        let objects_max =
+            (memory_bytes / FILL_OBJECT_BYTES).clamp(*FILL_OBJECTS_AHEAD.start(), *FILL_OBJECTS_AHEAD.end());
+        self.objects_ahead = self.objects_ahead.min(objects_max);
+        let mut next = PacePeriod {
+            started_at: now,
+            earlier_appended_bytes: appended_bytes,
+            copied_bytes: 0,
+            periods_without_gain: 0,
+        };
+        let period = *self.period.get_or_insert(next);
+        if now < period.started_at + fallback_after * FILL_TIMEOUT_FACTOR {
+            return;
+        }
+        let appended = appended_bytes.saturating_sub(period.earlier_appended_bytes);
+        let copied = period.copied_bytes;
+        // A replica that has copied less than one window waits for something other than the bucket.
+        if copied >= u64::from_usize(self.window_bytes()) && copied < appended + appended / 2 {
+            if self.objects_ahead == objects_max && copied < appended + appended / 8 {
+                next.periods_without_gain = period.periods_without_gain + 1;
+            }
+            self.objects_ahead = objects_max.min(2 * self.objects_ahead);
+        }
+        self.period = Some(next);
+        if next.periods_without_gain >= PERIODS_WITHOUT_GAIN_MAX {
+            self.direct_until = Some(now + fallback_after * DIRECT_PERIODS);
+            self.ranges.clear();
+        }
+    }
+
+    fn window_bytes(&self) -> usize {
+        self.objects_ahead * FILL_OBJECT_BYTES
+    }
+
     fn advance_to(&mut self, fetch_offset: Offset) {
         self.fetch_offset = fetch_offset;
-        while self.ranges.pop_front_if(|range| range.offsets.end <= fetch_offset).is_some() {}
+        while let Some(copied) = self.ranges.pop_front_if(|range| range.offsets.end <= fetch_offset) {
+            if let (Some(period), Some(slice)) = (&mut self.period, copied.slice) {
+                period.copied_bytes += u64::from(slice.raw_length);
+            }
+        }
         if self.ranges.front().is_some_and(|first| first.offsets.start > fetch_offset) {
             // The replica has truncated its log.
             self.ranges.clear();
@@ -169,8 +244,9 @@ impl ReplicaFill {
     /// Returns the offset at which the next fill object starts, or `None` if the replica needs none now.
     pub fn next_upload(&self, written_offset: Offset) -> Option<Offset> {
         let from = self.ranges.back().map_or(self.fetch_offset, |last| last.offsets.end);
-        let has_room = self.ranges.len() < FILL_OBJECTS_AHEAD_MAX && self.fetch_offset >= self.direct_below;
-        (self.start.is_none() && has_room && from < written_offset).then_some(from)
+        let is_direct = self.fetch_offset < self.direct_below || self.direct_until.is_some();
+        let is_due = self.start.is_none() && !is_direct && self.ranges.len() < self.objects_ahead;
+        (is_due && from < written_offset).then_some(from)
     }
 
     /// Records the start of an upload. `offsets` must contain the result of [`Self::next_upload`].

@@ -216,7 +216,9 @@ impl FollowerState {
         if self.buffered.get(&slice.base).is_some_and(|existing| existing.next >= slice.next) {
             return OfferResult::Dropped(DropReason::AlreadyBuffered);
         }
-        if !self.has_room_for(slice.bytes.len(), self.in_flight_limit) {
+        if self.buffered_bytes + slice.bytes.len() > 2 * self.in_flight_limit.bytes
+            || self.buffered.len() >= self.buffered_slices_max()
+        {
             return OfferResult::BufferFull;
         }
         self.buffered_bytes += slice.bytes.len();
@@ -224,22 +226,6 @@ impl FollowerState {
             self.buffered_bytes -= shorter.bytes.len();
         }
         OfferResult::Buffered
-    }
-
-    fn has_room_for(&self, bytes: usize, limit: InFlightLimit) -> bool {
-        self.buffered_bytes + bytes <= 2 * limit.bytes && self.buffered.len() < 2 * limit.slices
-    }
-
-    /// Evicts buffered slices above `base`, highest first, until a slice of this size fits into the buffer of a new or
-    /// throttled replica. Returns whether it does.
-    ///
-    /// The leader refers a follower to less than the buffer holds, so the lowest slices include all those referenced.
-    pub fn make_room(&mut self, base: Offset, bytes: usize) -> bool {
-        while !self.has_room_for(bytes, InFlightLimit::MIN) {
-            let Some(highest) = self.buffered.last_entry().filter(|last| *last.key() > base) else { return false };
-            self.buffered_bytes -= highest.remove().bytes.len();
-        }
-        true
     }
 
     pub fn on_appended(&mut self, log_end_offset: Offset) {

@@ -61,7 +61,7 @@ pub struct InFlightLimit {
 }
 
 impl InFlightLimit {
-    /// The limit of new and throttled replicas, which cannot share their downloads with the other partitions.
+    /// The limit of replicas that advance at a pace of their own, and so do not share the window of the others.
     pub const MIN: Self = Self { bytes: 32 << 20, slices: 128 };
 
     /// Returns the limit of a follower that has `download_bytes` of memory for its downloads.
@@ -77,9 +77,9 @@ pub const FILL_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a fill object, unless a throttle lowers it or a single batch is larger.
 pub const FILL_OBJECT_BYTES: usize = 2 << 20;
 
-/// How many fill objects a leader uploads beyond the fetch offset of a new replica: as many as the replica can buffer.
-/// It copies that much per PUT and GET.
-pub const FILL_OBJECTS_AHEAD_MAX: usize = InFlightLimit::MIN.bytes / FILL_OBJECT_BYTES;
+/// How many fill objects a leader uploads beyond the fetch offset of a new replica, which copies that much per PUT and
+/// GET. The number rises only for a replica that needs more to gain on the leader.
+pub const FILL_OBJECTS_AHEAD: RangeInclusive<usize> = InFlightLimit::MIN.bytes / FILL_OBJECT_BYTES..=512;
 
 /// The upload or download of a fill object may take this many times `remote.wal.fallback.after.ms`, because the object
 /// is large and no producer waits for it.

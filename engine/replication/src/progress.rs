@@ -6,6 +6,7 @@
 //! The broker epoch and fetch session never go backwards, so a reordered fetch or one from a dead process is ignored
 //! (R11). The last caught-up time is never later than a time at which the follower really was caught up (R10).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -93,7 +94,7 @@ pub struct FollowerProgress {
     in_flight: Option<InFlightRecords>,
     /// The base offsets of the slices that were referenced before an earlier one had been uploaded (R9). There are at
     /// most `InFlightLimit::slices`.
-    referenced_early: Vec<Offset>,
+    referenced_early: BTreeSet<Offset>,
 }
 
 impl FollowerProgress {
@@ -114,7 +115,7 @@ impl FollowerProgress {
             last_caught_up,
             caught_up_offset: Offset::ZERO,
             in_flight: None,
-            referenced_early: Vec::new(),
+            referenced_early: BTreeSet::new(),
         }
     }
 

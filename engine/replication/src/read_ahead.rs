@@ -25,7 +25,7 @@ use usize_cast::FromUsize;
 use super::limits::{InFlightLimit, READ_AHEAD_BYTES_MIN};
 
 /// A follower falls back after this many consecutive periods in which it has not gained with the largest window.
-const PERIODS_WITHOUT_GAIN_MAX: u32 = 3;
+pub(super) const PERIODS_WITHOUT_GAIN_MAX: u32 = 3;
 
 /// The number of periods for which it then uses direct replication.
 pub const DIRECT_PERIODS: u32 = 10;

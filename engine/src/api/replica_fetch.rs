@@ -81,6 +81,7 @@ pub(super) async fn handle(
         wants: wal_request.wants,
         read_ahead_limit: ReadAheadLimit::default(),
         in_flight_limit: InFlightLimit::new(wal_request.download_mib.into_usize() << 20),
+        paced_partitions: 0,
         session: session.clock.clone(),
         quota: session.quota.clone(),
     };
@@ -171,6 +172,7 @@ async fn wait_for_results(
     loop {
         let is_last_attempt = now() >= deadline || request.next_request_arrived.is_raised();
         replica.read_ahead_limit = session.state.read_ahead.limit();
+        replica.paced_partitions = session.paced_partitions();
         let reads = session.take_reads(limits.bytes_max, now());
         let mut latest: Vec<ReplicaReadResult> =
             read_on_shards(context, &reads, limits.bytes_max, |reads, bytes_max, reply| {
@@ -226,17 +228,28 @@ fn split_results(
 ) -> (Vec<ResponsePartition>, WalResponse) {
     let mut wal_response = WalResponse {
         mode: ResponseMode::References,
-        objects: referenced_objects(&results),
+        objects: referenced_objects(results.iter().flat_map(|result| &result.references)),
         referenced: Default::default(),
+        lagging: Vec::new(),
         updates: Vec::new(),
     };
-    let raw_bytes = results.iter().flat_map(|result| &result.references).map(|slice| u64::from(slice.raw_length)).sum();
-    session.read_ahead.on_referenced(&wal_response.objects, raw_bytes);
+    // The read-ahead does not apply to paced replicas, whose fill objects are larger than the others.
+    let unpaced = || results.iter().filter(|result| !result.is_paced).flat_map(|result| &result.references);
+    let raw_bytes = unpaced().map(|slice| u64::from(slice.raw_length)).sum();
+    if results.iter().any(|result| result.is_paced) {
+        session.read_ahead.on_referenced(&referenced_objects(unpaced()), raw_bytes);
+    } else {
+        session.read_ahead.on_referenced(&wal_response.objects, raw_bytes);
+    }
     let mut entries = Vec::new();
     for result in results {
         let index = result.data.request_index;
-        if !result.references.is_empty() {
-            wal_response.referenced.push(u32::try_from(index).expect("a request's partition count fits in u32"));
+        if let Some(last) = result.references.last() {
+            let index = u32::try_from(index).expect("a request's partition count fits in u32");
+            wal_response.referenced.push(index);
+            if result.is_paced || result.missing_objects.is_some() {
+                wal_response.lagging.push((index, last.next));
+            }
         }
         // Send no watermarks to a follower whose log has diverged, because the leader's high watermark does not apply
         // to that log.
@@ -258,9 +271,9 @@ fn split_results(
 }
 
 /// Returns each referenced WAL object once, in stream order, with the range that has the follower's slices.
-fn referenced_objects(results: &[ReplicaReadResult]) -> Vec<ReferencedObject> {
+fn referenced_objects<'a>(slices: impl Iterator<Item = &'a IndexedSlice>) -> Vec<ReferencedObject> {
     let mut objects: BTreeMap<ObjectReference, ReferencedObject> = BTreeMap::new();
-    for &IndexedSlice { object, start, end, .. } in results.iter().flat_map(|result| &result.references) {
+    for &IndexedSlice { object, start, end, .. } in slices {
         let first = || ReferencedObject { object, get_start: start, get_end: end, excluded: Vec::new() };
         let referenced = objects.entry(object).or_insert_with(first);
         referenced.get_start = referenced.get_start.min(start);

@@ -496,6 +496,7 @@ fn replica(number: u64) -> Reader {
         wants: FetchPreference::Bytes,
         read_ahead_limit: ReadAheadLimit::default(),
         in_flight_limit: InFlightLimit::MIN,
+        paced_partitions: 0,
         session: Default::default(),
         quota: Default::default(),
     })

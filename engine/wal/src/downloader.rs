@@ -176,7 +176,11 @@ impl Downloader {
 
         let position = |key: &TopicIdPartition| {
             let recipient = request.recipient(key)?;
-            Some(FollowerPosition { from: recipient.written_offset, epoch: recipient.leader_epoch })
+            Some(FollowerPosition {
+                from: recipient.written_offset,
+                until: recipient.until,
+                epoch: recipient.leader_epoch,
+            })
         };
         let selected = select_slices(&request.object, &downloaded, position)?;
         let reference = &request.object.object;
@@ -202,10 +206,10 @@ impl Downloader {
         first_error.recv().await.map_or(Ok(()), Err)
     }
 
-    /// Notifies the partitions for which the leader referenced the object. Other partitions are not affected.
+    /// Notifies the partitions for which the leader referenced the object.
     async fn report_failure(&self, request: &DownloadRequest, failure: GetFailure) {
         let mut by_shard: BTreeMap<usize, Vec<FollowerFetchResult>> = BTreeMap::new();
-        for SliceRecipient { key, shard, generation, .. } in request.referenced.iter().copied() {
+        for SliceRecipient { key, shard, generation, .. } in request.recipients.iter().copied() {
             let data = FetchedData::DownloadFailed { object: request.object.object, failure };
             let result = FollowerFetchResult { key, generation, data };
             by_shard.entry(shard.index()).or_default().push(result);

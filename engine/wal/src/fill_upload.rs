@@ -21,8 +21,10 @@ use crate::messages::CombinerMessage;
 use crate::object_ack::disk_upload::has_gap;
 use crate::service::RemoteWal;
 
-/// The number of fill objects that a broker may always upload at once, and the least that one shard gets of them.
+/// The number of fill objects that a broker may upload at once, however few other uploads it allows.
 const UPLOADS_PER_BROKER_MIN: usize = 16;
+
+/// The number of fill objects that a shard may upload at once, however many shards share the broker's limit.
 const UPLOADS_PER_SHARD_MIN: usize = 4;
 
 /// Serves the shard's fill queue for as long as the shard runs.

@@ -12,8 +12,9 @@
 //!           changes: indexes, each { written offset delta·2 + (1 if state follows) uvarint · state:
 //!             flags u8 (1 = paused, 2 = fallback) · last epoch i32 · log start i64 · if 2: fallback until i64 }
 //! response: version u8 = 1 · mode u8 (0 references, 1 fallback) · objects: count uvarint, each a reference ·
-//!           referenced: indexes · updates: indexes, each { high watermark delta·2 + (1 if log start follows)
-//!             uvarint · log start delta uvarint }
+//!           referenced: indexes · lagging: indexes, each { end offset uvarint } ·
+//!           updates: indexes, each { high watermark delta·2 + (1 if log start follows) uvarint ·
+//!             log start delta uvarint }
 //! ```
 //! Deltas are relative to the previous value in the session. The high watermark and the log start offset start at 0.
 //! Decoding malformed input returns an error and never panics.
@@ -116,8 +117,11 @@ pub struct WalResponse {
     pub mode: ResponseMode,
     /// The objects to download, in the order in which they were written.
     pub objects: Vec<ReferencedObject>,
-    /// The partitions that have data in `objects`. They may be missing records if a download fails.
+    /// The partitions that take their slices from `objects`. They may be missing records if a download fails.
     pub referenced: IndexSet,
+    /// Those of them that are far behind, in ascending index order, each with the offset after its referenced slices.
+    /// The objects of the other partitions may have later slices, which the follower could not append for a long time.
+    pub lagging: Vec<(u32, Offset)>,
     /// The watermark updates, in ascending index order.
     pub updates: Vec<WatermarkUpdate>,
 }
@@ -201,6 +205,10 @@ impl WalResponse {
             object.put(&mut out);
         }
         self.referenced.put(&mut out);
+        self.lagging.iter().map(|(index, _)| *index).collect::<IndexSet>().put(&mut out);
+        for (_, end) in &self.lagging {
+            put_uvarint(end.get().unsigned_abs(), &mut out);
+        }
         self.updates.iter().map(|update| update.index).collect::<IndexSet>().put(&mut out);
         for update in &self.updates {
             let has_log_start = update.log_start != OffsetDelta::ZERO;
@@ -222,13 +230,18 @@ impl WalResponse {
             }
             let objects = (0..count).map(|_| input.read()).collect::<Result<_, _>>()?;
             let referenced = input.read()?;
+            let mut lagging = Vec::new();
+            for index in input.read::<IndexSet>()?.iter() {
+                let end = i64::try_from(input.uvarint()?).map_err(|_| DecodeError::Invalid("end offset"))?;
+                lagging.push((index, Offset::new(end)));
+            }
             let mut updates = Vec::new();
             for index in input.read::<IndexSet>()?.iter() {
                 let (high_watermark, has_log_start) = take_flagged_delta(input)?;
                 let log_start = if has_log_start { delta(input.uvarint()?)? } else { OffsetDelta::ZERO };
                 updates.push(WatermarkUpdate { index, high_watermark, log_start });
             }
-            Ok(Self { mode, objects, referenced, updates })
+            Ok(Self { mode, objects, referenced, lagging, updates })
         })
     }
 }
@@ -307,6 +320,7 @@ mod tests {
             mode: ResponseMode::References,
             objects: vec![object(5, &[]), object(6, &[0, 3])],
             referenced: [0, 1, 2, 7].into_iter().collect(),
+            lagging: vec![(7, Offset::new(300))],
             updates: vec![updates(1, 5, 0), updates(4, 0, 7), updates(5, i64::MAX, i64::MAX)],
         }
     }
@@ -357,8 +371,13 @@ mod tests {
         let high_watermark = OffsetDelta::new(60);
         let log_start = OffsetDelta::ZERO;
         let updates = (0..1000).map(|index| WatermarkUpdate { index, high_watermark, log_start });
-        let response_tag = WalResponse { referenced: (0..1000).collect(), updates: updates.collect(), ..response() };
-        assert!(response_tag.encode().len() < 1118, "{} bytes", response_tag.encode().len());
+        let response_tag = WalResponse {
+            referenced: (0..1000).collect(),
+            lagging: Vec::new(),
+            updates: updates.collect(),
+            ..response()
+        };
+        assert!(response_tag.encode().len() < 1119, "{} bytes", response_tag.encode().len());
     }
 
     #[test]

@@ -262,6 +262,8 @@ pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<Sli
 pub struct FollowerPosition {
     /// The follower's log end offset.
     pub from: Offset,
+    /// The offset from which a lagging follower takes no slices.
+    pub until: Option<Offset>,
     /// The current leader epoch. Slices of earlier epochs are accepted too, because the leader references only slices
     /// that are part of its own log.
     pub epoch: LeaderEpoch,
@@ -269,7 +271,7 @@ pub struct FollowerPosition {
 
 impl FollowerPosition {
     fn accepts(self, slice: &SliceHeader) -> bool {
-        slice.next > self.from && slice.leader_epoch <= self.epoch
+        slice.next > self.from && self.until.is_none_or(|until| slice.base < until) && slice.leader_epoch <= self.epoch
     }
 }
 

@@ -82,7 +82,7 @@ pub fn open(
 /// Returns whether a variable is one like `AWS_SERVER_SIDE_ENCRYPTION` or `AWS_SSE_KMS_KEY_ID`, and is turned on.
 fn requests_encryption(name: &str, value: &str) -> bool {
     let Some(setting) = name.strip_prefix("AWS_S3_").or_else(|| name.strip_prefix("AWS_")) else { return false };
-    let is_off = ["", "false", "none"].iter().any(|off| value.eq_ignore_ascii_case(off));
+    let is_off = ["", "0", "no", "false", "none", "off", "disabled"].iter().any(|off| value.eq_ignore_ascii_case(off));
     !is_off && ["SSE", "SERVER_SIDE_ENCRYPTION", "ENCRYPTION"].iter().any(|prefix| setting.starts_with(prefix))
 }
 

@@ -54,6 +54,7 @@ fn key_of_another_product_that_promises_protection_is_an_error_unless_it_is_off(
         ("enable_sasl", "true", "`listener.security.protocol.map`"),
         ("admin_api_require_auth", "true", "docs/SECURITY.md"),
         ("audit_enabled", "true", "docs/SECURITY.md"),
+        ("plugin.authorization.enable", "1", "docs/SECURITY.md"),
         ("confluent.http.server.ssl.client.authentication", "REQUIRED", "`ssl.client.auth`"),
         ("listener.name.external.enable.fips", "true", "AWS_USE_FIPS_ENDPOINT"),
     ] {
@@ -65,6 +66,13 @@ fn key_of_another_product_that_promises_protection_is_an_error_unless_it_is_off(
     }
     for name in ["rsm.config.chunk.size", "plugin.classes", "listener.name.encrypted.connections.max.idle.ms"] {
         assert_eq!(only_problem(name, "1").0, Warning, "{name}");
+    }
+    for (name, value) in [
+        ("strimzi.authorization.http.retries", "1"),
+        ("sasl.oauthbearer.header.urlencode", "true"),
+        ("listener.name.sasl_ssl.plugin.cache.enable", "true"),
+    ] {
+        assert_eq!(only_problem(name, value).0, Warning, "{name}");
     }
 }
 

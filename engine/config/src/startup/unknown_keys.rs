@@ -6,6 +6,7 @@
 
 use super::{ConfigProblem, Severity};
 use crate::keys::LISTENER_PREFIX;
+use crate::protection::enables_access_control;
 use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
 use crate::values::{closest, edit_distance};
 use crate::{BROKER_KEYS, ConfigError, TOPIC_KEYS, find_key, is_security_key};
@@ -109,15 +110,6 @@ pub(super) fn judge(name: &str, value: &str) -> ConfigProblem {
         None => format!("unknown config key `{name}` is ignored"),
     };
     ConfigProblem::new(Severity::Warning, name, message)
-}
-
-/// Returns whether an operator could take an unknown key for a switch that restricts or records access.
-fn enables_access_control(name: &str, value: &str) -> bool {
-    let is_on =
-        ["true", "1", "yes", "on", "enabled", "required"].iter().any(|on| value.trim().eq_ignore_ascii_case(on));
-    let is_about_access = |word: &str| word.starts_with("auth") || word.starts_with("audit") || word == "sasl";
-    // There is no ZooKeeper to protect.
-    is_on && !name.starts_with("zookeeper.") && name.to_ascii_lowercase().split(['.', '_', '-']).any(is_about_access)
 }
 
 /// Returns whether a name looks like a line of PEM text or of a JAAS entry that has lost its line continuation.

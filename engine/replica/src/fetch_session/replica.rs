@@ -31,6 +31,8 @@ pub struct ReplicaSession {
     schedules: Vec<ReadSchedule>,
     /// The `read_at` times of all partitions, with their indexes.
     timers: BTreeSet<(Instant, usize)>,
+    /// The indexes of the partitions whose follower was a new or throttled replica when they were last read.
+    paced: BTreeSet<usize>,
     /// The number of attempts so far.
     attempts: u64,
 }
@@ -101,6 +103,11 @@ impl ReplicaSession {
             if !result.data.records.is_empty() {
                 self.schedules[index].last_served = self.attempts;
             }
+            if result.is_paced {
+                self.paced.insert(index);
+            } else {
+                self.paced.remove(&index);
+            }
             let read_at = match result.next_read {
                 NextRead::At(time) | NextRead::NextAttemptBy(time) => Some(Instant::from_duration(time)),
                 NextRead::OnChange | NextRead::NextAttempt => None,
@@ -111,6 +118,11 @@ impl ReplicaSession {
             .iter()
             .filter(|result| matches!(result.next_read, NextRead::NextAttempt | NextRead::NextAttemptBy(_)));
         self.waiter.mark(unfinished.map(|result| result.data.request_index));
+    }
+
+    /// Returns the number of partitions of which the follower has a new or throttled replica.
+    pub fn paced_partitions(&self) -> usize {
+        self.paced.len()
     }
 
     /// Returns the time at which a waiting fetch must make another attempt even if it is not woken.

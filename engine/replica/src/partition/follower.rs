@@ -389,17 +389,12 @@ impl Follower {
         is_fill: bool,
     ) -> Option<Truncation> {
         replica.metrics.wal.bytes_in.add(u64::from_usize(bytes.len()));
-        if self.status.is_paced() && header.base > self.state.log_end_offset() {
-            // The objects of in-sync partitions keep delivering this partition's newest records. They must neither
-            // overflow the buffer, which would restart the fetch session, nor keep those objects in memory.
-            if !self.state.make_room(header.base, bytes.len()) {
-                return None;
-            }
-            if !is_fill {
+        if !is_fill {
+            if self.status.is_paced() && header.base > self.state.log_end_offset() {
+                // No read-ahead limit applies to this replica, so its buffered slices must not keep whole downloads in
+                // memory.
                 bytes = Bytes::copy_from_slice(&bytes);
             }
-        }
-        if !is_fill {
             if self.unindexed.len() >= self.state.buffered_slices_max() {
                 self.unindexed.remove(0);
             }

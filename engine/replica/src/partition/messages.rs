@@ -154,6 +154,8 @@ pub struct ReplicaFetchParams {
     pub read_ahead_limit: ReadAheadLimit,
     /// What the follower has memory for.
     pub in_flight_limit: InFlightLimit,
+    /// The number of new and throttled replicas in the session, which share that memory.
+    pub paced_partitions: usize,
     pub session: SessionClock,
     /// What the fetch session has used of the follower's `follower.replication.throttled.rate`.
     pub quota: ReplicationQuota,
@@ -292,6 +294,8 @@ pub struct ReplicaReadResult {
     pub references: Vec<IndexedSlice>,
     /// The WAL objects with records that a lagging follower is missing.
     pub missing_objects: Option<MissingObjects>,
+    /// Whether the follower is a new or throttled replica, which advances at a pace of its own.
+    pub is_paced: bool,
     pub next_read: NextRead,
 }
 
@@ -323,7 +327,7 @@ impl ReplicaReadResult {
 
 impl From<FetchPartitionData> for ReplicaReadResult {
     fn from(data: FetchPartitionData) -> Self {
-        Self { data, references: Vec::new(), missing_objects: None, next_read: NextRead::NextAttempt }
+        Self { data, references: Vec::new(), missing_objects: None, is_paced: false, next_read: NextRead::NextAttempt }
     }
 }
 

@@ -30,7 +30,8 @@ impl ReplicaRead<'_> {
             Ok(planned) => planned,
             Err(rejection) => return self.reject(rejection).into(),
         };
-        let mut result = ReplicaReadResult { missing_objects, ..replica.empty_fetch_data(read.request_index).into() };
+        let mut result =
+            ReplicaReadResult { missing_objects, is_paced, ..replica.empty_fetch_data(read.request_index).into() };
         replica.context.metrics.references_out.add(u64::from_usize(references.len()));
         result.references = references;
         let mut replan_at = None;

@@ -13,7 +13,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +31,7 @@ use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, 
 use tracing::{debug, info, warn};
 use usize_cast::FromUsize;
 
-use super::download::{DownloadRequest, LONG_SLICE_BYTES, SessionRecipient, SliceRecipient};
+use super::download::{DownloadRequest, LONG_SLICE_BYTES};
 use super::download_budget::SessionShare;
 use super::fetch_session::ReplicaFetchSession;
 use super::partitions::{FetchedPartition, INITIAL_PARTITION_BACKOFF};
@@ -429,23 +428,21 @@ fn back_off(fetcher: &Fetcher, fetch_state: &PartitionFetchState) {
     fetcher.partitions.borrow_mut().back_off(fetch_state.key, fetch_state.generation, now());
 }
 
-/// Requests one download per referenced object. Any partition whose log the leader has checked may take a slice of it.
+/// Requests one download per referenced object.
 async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>, wal: WalResponse) {
     let (Some(downloads), Some(newest)) = (&fetcher.context.downloads, wal.objects.last()) else { return };
     fetcher.bucket.set(Some(newest.object.bucket));
-    let recipients = session.borrow().recipients();
-    let referenced = wal.referenced.iter().map_while(|index| recipients.get(usize::try_from(index).ok()?));
-    let referenced: Arc<[SliceRecipient]> = referenced.filter_map(SessionRecipient::current).collect();
+    let recipients = session.borrow().recipients(&wal);
     let bytes: u64 = wal.objects.iter().map(ReferencedObject::needed_bytes).sum();
     fetcher.referenced_bytes.update(|referenced| referenced + bytes);
     // The offsets of many short slices are reported in one fetch, and those of long slices as each is written.
-    if bytes < LONG_SLICE_BYTES * u64::from_usize(referenced.len()) {
+    if bytes < LONG_SLICE_BYTES * u64::from_usize(recipients.len()) {
         let mut partitions = fetcher.partitions.borrow_mut();
-        referenced.iter().for_each(|slice| partitions.expect_write(&slice.key, slice.generation));
+        recipients.iter().for_each(|slice| partitions.expect_write(&slice.key, slice.generation));
     }
     let objects = wal.objects.into_iter().map(|object| {
         let permit = fetcher.budget.acquire(object.needed_bytes());
-        DownloadRequest { object, recipients: recipients.clone(), referenced: referenced.clone(), permit }
+        DownloadRequest { object, recipients: recipients.clone(), permit }
     });
     let _ = downloads.send(objects.collect()).await;
 }

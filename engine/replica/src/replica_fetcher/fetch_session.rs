@@ -11,10 +11,11 @@ use std::sync::Arc;
 use sakia_io::Instant;
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, TopicIdPartition};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchTopic};
-use sakia_remote::wal::fetch_tags::{FollowerFetchState, PartitionDelta, WatermarkUpdate};
+use sakia_remote::wal::fetch_tags::{FollowerFetchState, PartitionDelta, WalResponse, WatermarkUpdate};
 use sakia_replication::fetch_session::apply_offset_delta;
+use usize_cast::IntoUsize;
 
-use super::download::SessionRecipient;
+use super::download::SliceRecipient;
 use super::partitions::{FetchedPartition, FetchedPartitions};
 use crate::shard::fetcher_updates::PartitionFetchState;
 
@@ -23,8 +24,6 @@ use crate::shard::fetcher_updates::PartitionFetchState;
 pub(super) struct ReplicaFetchSession {
     /// The entries, sorted by partition.
     entries: Vec<SessionEntry>,
-    /// The same partitions as the downloader sees them.
-    recipients: Arc<[SessionRecipient]>,
 }
 
 pub(super) struct SessionEntry {
@@ -46,10 +45,7 @@ impl ReplicaFetchSession {
             high_watermark: Offset::ZERO,
             log_start_offset: Offset::ZERO,
         };
-        Self {
-            entries: partitions.iter().map(session_entry).collect(),
-            recipients: partitions.iter().map(|entry| SessionRecipient::new(&entry.fetch_state)).collect(),
-        }
+        Self { entries: partitions.iter().map(session_entry).collect() }
     }
 
     /// Returns whether the session can continue: its partitions, generations and leader epochs are unchanged, no fetch
@@ -63,7 +59,6 @@ impl ReplicaFetchSession {
         let change = |entry: &FetchedPartition| {
             // An added partition waits for the next session.
             let index = self.index_of(&entry.fetch_state.key)?;
-            self.recipients[index].on_written(entry.fetch_state.fetch_offset);
             self.entries[index].change(u32::try_from(index).expect("a session's partition count fits in u32"), entry)
         };
         partitions.take_changed().filter_map(change).collect()
@@ -75,13 +70,19 @@ impl ReplicaFetchSession {
         let session_entry = self.entries.get_mut(index)?;
         session_entry.high_watermark = apply_offset_delta(session_entry.high_watermark, update.high_watermark)?;
         session_entry.log_start_offset = apply_offset_delta(session_entry.log_start_offset, update.log_start)?;
-        self.recipients[index].on_log_verified();
         Some(session_entry)
     }
 
-    /// Returns the partitions that may take slices of downloaded objects, in session order.
-    pub(super) fn recipients(&self) -> Arc<[SessionRecipient]> {
-        self.recipients.clone()
+    /// Returns the partitions that take slices from the objects of a response, in session order.
+    pub(super) fn recipients(&self, response: &WalResponse) -> Arc<[SliceRecipient]> {
+        let mut lagging = response.lagging.iter().peekable();
+        let recipient = |index: u32| {
+            let entry = self.entries.get(index.into_usize())?;
+            let PartitionFetchState { key, shard, generation, leader_epoch, fetch_offset, .. } = entry.fetch_state;
+            let until = lagging.next_if(|(lagging_index, _)| *lagging_index == index).map(|(_, end)| *end);
+            Some(SliceRecipient { key, shard, generation, leader_epoch, written_offset: fetch_offset, until })
+        };
+        response.referenced.iter().map_while(recipient).collect()
     }
 
     pub(super) fn find(&self, key: &TopicIdPartition) -> Option<&PartitionFetchState> {
@@ -150,6 +151,7 @@ mod tests {
 
     use sakia_io::sim::Random;
     use sakia_protocol::ids::{PartitionIndex, Uuid};
+    use sakia_remote::wal::fetch_tags::ResponseMode;
 
     use super::*;
     use crate::placement::ShardId;
@@ -324,6 +326,24 @@ mod tests {
         assert_eq!(fetch(&mut entries, later), 1001, "a single addition does not wait");
         entries.follow(PartitionFetchState { is_in_isr: true, ..entry(1001, 1) }, later);
         assert_eq!(fetch(&mut entries, later), 1002, "a replica in the ISR does not wait");
+    }
+
+    #[test]
+    fn only_referenced_partitions_take_slices_and_lagging_ones_only_the_referenced() {
+        let mut entries = FetchedPartitions::default();
+        (0..4).for_each(|number| entries.follow(entry(number, 1), at_micros(0)));
+        let session = ReplicaFetchSession::new(&mut entries, at_micros(0));
+        let response = WalResponse {
+            mode: ResponseMode::References,
+            objects: Vec::new(),
+            referenced: [0, 2, 3, 9].into_iter().collect(),
+            lagging: vec![(2, Offset::new(50))],
+            updates: Vec::new(),
+        };
+        let recipients = session.recipients(&response);
+        let found: Vec<_> =
+            recipients.iter().map(|recipient| (recipient.key.partition.get(), recipient.until)).collect();
+        assert_eq!(found, [(0, None), (2, Some(Offset::new(50))), (3, None)]);
     }
 
     #[test]

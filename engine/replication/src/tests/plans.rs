@@ -72,7 +72,7 @@ impl Case {
         missing_objects(&validated, self.context(now)).map(|missing| missing.first)
     }
 
-    fn context(&self, now: u64) -> FetchPlanContext<'_> {
+    pub(super) fn context(&self, now: u64) -> FetchPlanContext<'_> {
         FetchPlanContext {
             key: key(),
             leader: &self.leader,

@@ -13,7 +13,6 @@ use sakia_remote::ObjectKey;
 use sakia_remote::cost::{StatusClass, Verb};
 use sakia_remote::profile::{RequestProfile, StoreProfile};
 
-use crate::checkers::history::TopicPartition;
 use crate::faults::config_changes::ConfigChange;
 use crate::harness::client::{KafkaClient, PartitionView};
 use crate::harness::cluster::{Cluster, ClusterSpec};
@@ -30,9 +29,10 @@ const PARTITIONS: i32 = 63;
 const LARGE_HOST: [(&str, &str); 2] = [("memory.budget.bytes", "17179869184"), ("memory.tail.bytes", "1073741824")];
 
 /// The state that the test shares with its producers.
-#[derive(Default)]
 struct Load {
     acks: Cell<i16>,
+    /// How many of the partitions share the load. The others are idle.
+    partitions: Cell<i32>,
     /// The latencies of the successful requests.
     latencies: RefCell<Vec<Duration>>,
 }
@@ -79,11 +79,12 @@ impl Fixture {
                 sleep(50 * MS).await;
             }
         });
-        let load = Rc::new(Load { acks: Cell::new(-1), ..Load::default() });
+        let load =
+            Rc::new(Load { acks: Cell::new(-1), partitions: Cell::new(PARTITIONS), latencies: RefCell::default() });
         let spacing = Duration::from_secs_f64(batch_bytes as f64 / rate as f64);
-        for partition in 0..PARTITIONS {
+        for number in 0..PARTITIONS {
             let producer = Producer {
-                tp: (TOPIC.to_owned(), partition),
+                number,
                 connections: KafkaClient::new("writer", &cluster.hosts()),
                 metadata: kafka.clone(),
                 load: load.clone(),
@@ -155,7 +156,7 @@ impl Fixture {
 
 /// Writes one partition over connections of its own, because responses wait for each other on a connection.
 struct Producer {
-    tp: TopicPartition,
+    number: i32,
     connections: Rc<KafkaClient>,
     metadata: Rc<KafkaClient>,
     load: Rc<Load>,
@@ -164,13 +165,13 @@ struct Producer {
 impl Producer {
     /// The producers take turns, `spacing` apart. A failed request is not repeated.
     async fn run(self, records: Bytes, spacing: Duration) {
-        let index = self.tp.1;
-        let mut next_at = now() + 10 * MS + spacing * index.unsigned_abs();
+        let mut next_at = now() + 10 * MS + spacing * self.number.unsigned_abs();
         self.connections.refresh(&[]).await.expect("metadata should be available");
         loop {
             sleep_until(next_at).await;
             next_at = next_at + spacing * PARTITIONS.unsigned_abs();
-            let Some((topic_id, view)) = self.metadata.cached_partition(&self.tp) else { continue };
+            let index = self.number % self.load.partitions.get();
+            let Some((topic_id, view)) = self.metadata.cached_partition(&(TOPIC.to_owned(), index)) else { continue };
             let Some(peer) = view.leader.and_then(|leader| self.connections.peer(leader).ok()) else { continue };
             let partition_data = vec![PartitionProduceData { index, records: Some(records.clone()) }];
             let topic_data = vec![TopicProduceData { name: TOPIC.to_owned(), topic_id, partition_data }];
@@ -277,6 +278,49 @@ fn broker_that_has_lost_its_disk_is_filled_faster_than_producers_write() {
     let took = fixture.start_after(2, 4 * SECOND);
     println!("rejoined in {took:?}, {} bytes sent directly", fixture.direct_bytes());
     assert!(took < 15 * SECOND && fixture.direct_bytes() < rate / 10);
+}
+
+#[test]
+#[ignore = "slow"]
+fn new_replica_of_one_busy_partition_is_filled_through_the_bucket_if_its_memory_allows() {
+    let rate = 80 * MB;
+    for (download_bytes, is_enough) in [("1073741824", true), ("1048576", false)] {
+        let configs = [&LARGE_HOST[..], &[("memory.wal.download.bytes", download_bytes)]].concat();
+        let mut fixture = Fixture::start(StoreProfile::ideal(300 * MS, 300 * MS), rate, led_by_first, &configs);
+        fixture.load.acks.set(1);
+        fixture.load.partitions.set(1);
+        fixture.cluster.stop_broker(2);
+        fixture.cluster.lose_disk(2);
+        fixture.run_for(2 * SECOND);
+        let took = fixture.start_after(2, 2 * SECOND);
+        let direct_bytes = fixture.cluster.metric("kafka_server_brokertopicmetrics_reassignmentbytesin_total", TOPIC);
+        println!("rejoined in {took:?}, {direct_bytes} bytes sent directly");
+        assert!(took < 40 * SECOND);
+        assert_eq!(direct_bytes < rate / 10, is_enough);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn lagging_partitions_take_no_slices_from_the_objects_of_caught_up_ones() {
+    let rate = 30 * MB;
+    let mut fixture = Fixture::start(StoreProfile::ideal(5 * MS, 600 * MS), rate, led_by_first, &LARGE_HOST);
+    fixture.load.acks.set(1);
+    fixture.load.partitions.set(PARTITIONS / 2);
+    fixture.run_for(2 * SECOND);
+    let written = |fixture: &Fixture| fixture.cluster.metric("kafka_server_brokertopicmetrics_bytesin_total", TOPIC);
+    let written_before = written(&fixture);
+    fixture.cluster.stop_broker(2);
+    fixture.run_for(15 * SECOND);
+    fixture.cluster.start_broker(2);
+    fixture.run_for(SECOND);
+    fixture.load.partitions.set(PARTITIONS);
+    let has_rejoined = |fixture: &Fixture| fixture.all_partitions(|partition| partition.isr.len() == 3);
+    let took = fixture.run_until(30 * SECOND, has_rejoined).expect("the restarted broker should rejoin");
+    let needed = written(&fixture) - written_before;
+    let taken = fixture.cluster.brokers[2].metric("kafka_server_remote_wal_fetch_bytes_total", TOPIC);
+    println!("rejoined in {took:?}, took {taken} of {needed} bytes, {} sent directly", fixture.direct_bytes());
+    assert!(taken < needed + rate && fixture.direct_bytes() < rate / 10);
 }
 
 #[test]

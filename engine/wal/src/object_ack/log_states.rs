@@ -17,11 +17,11 @@ use crate::RemoteWal;
 use crate::messages::{CheckpointLogStates, CombinerMessage};
 
 /// How long after its start a takeover stops waiting for its checkpoint. Without it, the successor has to read more
-/// objects. A slow store gets all the time that the transfer has, except for a margin in which to propose it.
+/// objects. The store gets all the time that the transfer has, except for a margin in which to propose it.
 const TAKEOVER_CHECKPOINT_TIMEOUT: Duration = TRANSFER_DRAIN_TIMEOUT.saturating_sub(Duration::from_millis(500));
 
 /// How long a checkpoint waits at most for the records below its log states to be uploaded. A state that takes longer
-/// goes into the next checkpoint, which doubles the replay of a successor. A slow store gets all the time that a
+/// goes into the next checkpoint, which doubles the replay of a successor. The store gets all the time that a
 /// takeover has, except for a margin in which to write the checkpoint.
 const UPLOAD_TIMEOUT: Duration = TAKEOVER_CHECKPOINT_TIMEOUT.saturating_sub(Duration::from_millis(500));
 const _: () = assert!(!UPLOAD_TIMEOUT.is_zero());

@@ -56,13 +56,21 @@ fn skips_excluded_and_unneeded_slices() {
     let object = sample();
     let mut referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
-    let from = |offset, epoch| FollowerPosition { from: Offset::new(offset), epoch: LeaderEpoch::new(epoch) };
+    let from =
+        |offset, epoch| FollowerPosition { from: Offset::new(offset), until: None, epoch: LeaderEpoch::new(epoch) };
     let wanted = BTreeMap::from([(key(1, 0), from(12, 4)), (key(2, 1), from(6, 4)), (key(3, 0), from(0, 3))]);
     let wanted = |key: &TopicIdPartition| wanted.get(key).copied();
     let downloaded = DownloadedRanges(vec![(0, bytes.clone())]);
     let slices = select_slices(&referenced, &downloaded, wanted).and_then(SelectedSlices::open).expect("valid");
     assert_eq!(slices.len(), 1, "one slice is below the log end offset and one has a newer epoch");
     assert_eq!(slices[0].header.key, key(1, 0));
+    let takes_slice = |until| {
+        let position = |found: &TopicIdPartition| {
+            (*found == key(1, 0)).then_some(FollowerPosition { until: Some(until), ..from(0, 4) })
+        };
+        select_slices(&referenced, &downloaded, position).expect("valid").headers().count() == 1
+    };
+    assert_eq!([slices[0].header.base, slices[0].header.next].map(takes_slice), [false, true]);
     referenced.excluded = vec![0, 2];
     assert_eq!(open_object(&referenced, &bytes).expect("valid")[0].header.key, key(2, 1));
 }

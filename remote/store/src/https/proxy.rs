@@ -44,10 +44,39 @@ pub(super) struct InvalidProxy(&'static str);
 struct Proxies {
     http: Option<Result<Intercept, InvalidProxy>>,
     https: Option<Result<Intercept, InvalidProxy>>,
-    /// Intercepts the destinations that `NO_PROXY` does not list. Its own proxy is a placeholder.
-    scope: Matcher,
-    /// The value of `NO_PROXY`, for the entries with a port, which the matcher does not support.
-    excluded: String,
+    exclusions: Vec<Exclusion>,
+}
+
+/// An entry of `NO_PROXY`.
+struct Exclusion {
+    /// Intercepts the hosts that the entry does not match. Its own proxy is a placeholder.
+    others: Matcher,
+    port: Option<u16>,
+}
+
+impl Exclusion {
+    /// Accepts the forms that the matcher lacks too: `host:port`, `*.domain`, and `*` for addresses.
+    fn new(entry: &str) -> Self {
+        let (host, port) = match entry.rsplit_once(':') {
+            // The last colon of a bare IPv6 address does not start a port.
+            Some((host, port)) if !host.contains(':') || host.ends_with(']') => match port.parse() {
+                Ok(port) => (host, Some(port)),
+                Err(_) => (entry, None),
+            },
+            _ => (entry, None),
+        };
+        let hosts = match host {
+            "*" => "*,0.0.0.0/0,::/0",
+            _ => host.trim_start_matches('*').trim_matches(['[', ']']),
+        };
+        Self { others: Matcher::builder().all("proxy").no(hosts).build(), port }
+    }
+
+    fn matches(&self, destination: &Uri) -> bool {
+        let default_port = if destination.scheme_str() == Some("https") { 443 } else { 80 };
+        self.port.is_none_or(|port| port == destination.port_u16().unwrap_or(default_port))
+            && self.others.intercept(destination).is_none()
+    }
 }
 
 impl Proxies {
@@ -56,16 +85,11 @@ impl Proxies {
             names.into_iter().find_map(|name| Some((name, variable(name).filter(|value| !value.is_empty())?)))
         };
         let proxy = |names| first_set(names).map(|(name, url)| parse(&url).ok_or(InvalidProxy(name)));
-        let mut excluded = first_set(["NO_PROXY", "no_proxy"]).map(|(_, list)| list).unwrap_or_default();
-        // The matcher applies `*` only to host names.
-        if excluded.split(',').any(|entry| entry.trim() == "*") {
-            excluded.push_str(",0.0.0.0/0,::/0");
-        }
+        let excluded = first_set(["NO_PROXY", "no_proxy"]).map(|(_, list)| list).unwrap_or_default();
         Self {
             http: proxy(["HTTP_PROXY", "http_proxy"]),
             https: proxy(["HTTPS_PROXY", "https_proxy"]),
-            scope: Matcher::builder().all("proxy").no(excluded.clone()).build(),
-            excluded,
+            exclusions: excluded.split(',').map(|entry| Exclusion::new(entry.trim())).collect(),
         }
     }
 
@@ -74,16 +98,8 @@ impl Proxies {
         let is_direct = proxy.is_none()
             || is_loopback(destination)
             || is_metadata_service(destination)
-            || self.scope.intercept(destination).is_none()
-            || self.excludes_port(destination);
+            || self.exclusions.iter().any(|exclusion| exclusion.matches(destination));
         if is_direct { Ok(None) } else { proxy.clone().transpose() }
-    }
-
-    fn excludes_port(&self, destination: &Uri) -> bool {
-        let default_port = if destination.scheme_str() == Some("https") { 443 } else { 80 };
-        let port = destination.port_u16().unwrap_or(default_port);
-        let authority = format!("{}:{port}", destination.host().unwrap_or_default());
-        self.excluded.split(',').any(|entry| entry.trim().eq_ignore_ascii_case(&authority))
     }
 }
 
@@ -127,6 +143,13 @@ mod tests {
             ("other, 10.1.2.3:9000", "https://10.1.2.3:9000", "direct"),
             ("store:443", "https://store", "direct"),
             ("store:9000", "https://store:9001", "http://a:1/"),
+            (".example.com:9000", "https://store.example.com:9000", "direct"),
+            ("*.amazonaws.com", "https://wal.s3.amazonaws.com", "direct"),
+            ("2001:db8::1", "https://[2001:db8::1]:9000", "direct"),
+            ("[2001:db8::1]:9000", "https://[2001:db8::1]:9000", "direct"),
+            ("[2001:db8::1]:9000", "https://[2001:db8::1]", "http://a:1/"),
+            ("2001:db8::/32", "https://[2001:db8::1]", "direct"),
+            ("other,", "https://store", "http://a:1/"),
             ("*", "https://store", "direct"),
             ("*", "https://10.1.2.3", "direct"),
             ("*", "https://[2001:db8::1]", "direct"),

@@ -1,23 +1,21 @@
 //! Completes an S3 URL with the `AWS_*` variables and the AWS profile, which `aws-config` reads.
 //!
-//! A parameter of the URL takes precedence. There is no default for where requests go: without a region or an endpoint
+//! A parameter of the URL takes precedence. An empty variable counts as unset, because deployment templates leave
+//! variables empty. There is no default for where requests go: without a region or an endpoint
 //! from any source, the store is not opened.
 
+use std::collections::HashMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aws_config::environment::EnvironmentVariableRegionProvider;
 use aws_config::imds::region::ImdsRegionProvider;
 use aws_config::meta::region::ProvideRegion;
-use aws_config::profile::ProfileFileRegionProvider;
+use aws_config::profile::{ProfileFileRegionProvider, ProfileSet};
 use aws_config::provider_config::ProviderConfig;
-use aws_config::retry::RetryConfig;
-use aws_config::{BehaviorVersion, SdkConfig};
-use aws_sdk_s3::config::SharedHttpClient;
+use aws_runtime::env_config::EnvConfigValue;
 use aws_types::os_shim_internal::{Env, Fs};
-use aws_types::service_config::ServiceConfigKey;
 use hyper::Uri;
 use sakia_remote::url::S3Url;
 use tokio::time::timeout;
@@ -29,6 +27,8 @@ use crate::https::{self, TrustStore, proxy};
 
 /// The region in signatures if only an endpoint is configured. S3-compatible stores expect this one by default.
 const DEFAULT_SIGNING_REGION: &str = "us-east-1";
+
+const DEFAULT_PROFILE: &str = "default";
 
 /// How long the instance metadata service may take to return the region.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,8 +80,8 @@ pub(super) enum LocationError {
     MissingProfile(String),
     #[error("{found} is set, but would be ignored; set {expected} instead, or unset it")]
     IgnoredVariable { found: &'static str, expected: &'static str },
-    #[error("AWS_USE_FIPS_ENDPOINT must be true or false")]
-    InvalidFipsVariable,
+    #[error("{variable} or the profile's {profile_key} must be true or false")]
+    InvalidSwitch { variable: &'static str, profile_key: &'static str },
 }
 
 impl BucketLocation {
@@ -134,88 +134,109 @@ impl BucketLocation {
 
 impl AwsSettings {
     async fn load(url: &S3Url) -> Result<Self, LocationError> {
-        if url.endpoint.is_none() {
-            check_profile().await?;
-        }
-        // The default chain would also ask the instance metadata service, which takes seconds to fail outside EC2.
-        let variable_region = ProvideRegion::region(&EnvironmentVariableRegionProvider::new()).await;
-        let profile_region = ProvideRegion::region(&ProfileFileRegionProvider::new()).await;
-        // Without a region, the loader would ask that service too. The placeholder affects none of the other settings.
-        let http = http::sdk_client(https::client(METADATA_TIMEOUT, TrustStore::system()));
-        let loader = aws_config::defaults(BehaviorVersion::latest())
-            .http_client(http.clone())
-            .region(DEFAULT_SIGNING_REGION)
-            .no_credentials()
-            .retry_config(RetryConfig::disabled());
-        let config = Box::pin(loader.load()).await;
+        let variables = std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .filter(|(_, value)| !value.is_empty());
+        let env = Env::from(variables.collect::<HashMap<_, _>>());
+        let profiles = match load_profiles(&env).await {
+            Ok(profiles) => profiles,
+            // The profile cannot redirect the requests for this URL.
+            Err(_) if url.endpoint.is_some() => ProfileSet::default(),
+            Err(error) => return Err(error),
+        };
+        let sources = SettingSources { env, profiles };
+        let ignores_endpoint =
+            sources.is_on("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "ignore_configured_endpoint_urls")?;
         let mut settings = Self {
-            region: variable_region.iter().chain(&profile_region).map(ToString::to_string).find(|it| !it.is_empty()),
-            endpoint: s3_setting(&config, "AWS_ENDPOINT_URL", "endpoint_url")
-                .or_else(|| config.endpoint_url().map(ToOwned::to_owned)),
-            uses_fips: config.use_fips().unwrap_or(false),
-            uses_dual_stack: config.use_dual_stack().unwrap_or(false),
-            ca_bundle: s3_setting(&config, "AWS_CA_BUNDLE", "ca_bundle").map(PathBuf::from),
+            region: sources.region().await,
+            endpoint: if ignores_endpoint { None } else { sources.get("AWS_ENDPOINT_URL", "endpoint_url") },
+            uses_fips: sources.is_on("AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint")?,
+            uses_dual_stack: sources.is_on("AWS_USE_DUALSTACK_ENDPOINT", "use_dualstack_endpoint")?,
+            ca_bundle: sources.get("AWS_CA_BUNDLE", "ca_bundle").map(PathBuf::from),
         };
         if url.endpoint.is_none() && settings.endpoint.is_none() {
-            check_variables()?;
-        }
-        if [&url.region, &url.endpoint, &settings.region, &settings.endpoint].iter().all(|it| it.is_none()) {
-            settings.region = Box::pin(instance_region(http)).await;
+            check_variables(&sources.env)?;
+            // The instance metadata service comes last, because it takes seconds to fail outside EC2.
+            if url.region.is_none() && settings.region.is_none() {
+                settings.region = Box::pin(instance_region()).await;
+            }
         }
         Ok(settings)
     }
 }
 
+/// The variables and the profile, in which settings are looked up in this order.
+struct SettingSources {
+    env: Env,
+    profiles: ProfileSet,
+}
+
+impl SettingSources {
+    /// Returns a setting. In each source, a value for S3 overrides the general one.
+    fn get(&self, variable: &'static str, profile_key: &'static str) -> Option<String> {
+        let setting = EnvConfigValue::new().env(variable).profile(profile_key).service_id("S3");
+        let (value, _) = setting.load(&self.env, Some(&self.profiles))?;
+        (!value.is_empty()).then(|| value.into_owned())
+    }
+
+    /// Returns a switch, which is off by default. The SDK would take an invalid value for "off".
+    fn is_on(&self, variable: &'static str, profile_key: &'static str) -> Result<bool, LocationError> {
+        let Some(value) = self.get(variable, profile_key) else { return Ok(false) };
+        value.to_ascii_lowercase().parse().map_err(|_| LocationError::InvalidSwitch { variable, profile_key })
+    }
+
+    async fn region(&self) -> Option<String> {
+        if let Ok(region) = self.env.get("AWS_REGION").or_else(|_| self.env.get("AWS_DEFAULT_REGION")) {
+            return Some(region);
+        }
+        // The provider also follows `source_profile`.
+        let provider = ProfileFileRegionProvider::builder().profile_name(self.profiles.selected_profile()).build();
+        let region = ProvideRegion::region(&provider).await?.to_string();
+        (!region.is_empty()).then_some(region)
+    }
+}
+
 /// Fails if a variable that the SDK ignores was meant to keep requests away from the default endpoint of AWS.
-fn check_variables() -> Result<(), LocationError> {
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+fn check_variables(env: &Env) -> Result<(), LocationError> {
     // Other clients read these names.
     for (found, expected) in [
         ("AWS_ENDPOINT", "AWS_ENDPOINT_URL"),
         ("AWS_S3_ENDPOINT", "AWS_ENDPOINT_URL"),
         ("AWS_DEFAULT_PROFILE", "AWS_PROFILE"),
     ] {
-        if variable(found).is_some() && variable(expected).is_none() {
+        if env.get(found).is_ok_and(|value| value != DEFAULT_PROFILE) && env.get(expected).is_err() {
             return Err(LocationError::IgnoredVariable { found, expected });
         }
     }
-    match variable("AWS_USE_FIPS_ENDPOINT") {
-        Some(value) if value.to_ascii_lowercase().parse::<bool>().is_err() => Err(LocationError::InvalidFipsVariable),
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
-/// Fails if the profile is unusable. The SDK would continue without it, and so without its endpoint.
-async fn check_profile() -> Result<(), LocationError> {
-    if let Some(path) = std::env::var_os("AWS_CONFIG_FILE")
-        && let Err(error) = std::fs::File::open(path)
+/// Fails if the selected profile is unusable. The SDK would continue without it, and so without its endpoint.
+async fn load_profiles(env: &Env) -> Result<ProfileSet, LocationError> {
+    let file = match env.get("AWS_CONFIG_FILE") {
+        Ok(path) => Some(PathBuf::from(path)),
+        // A service may be unable to look into its home directory at all.
+        Err(_) => env.get("HOME").ok().map(|home| Path::new(&home).join(".aws/config")).filter(|path| path.exists()),
+    };
+    if let Some(file) = file
+        && let Err(error) = std::fs::read(&file)
         && error.kind() != io::ErrorKind::NotFound
     {
-        return Err(LocationError::InvalidProfile(format!("cannot open AWS_CONFIG_FILE: {error}")));
+        return Err(LocationError::InvalidProfile(format!("cannot read {}: {error}", file.display())));
     }
     #[expect(clippy::default_trait_access, reason = "aws-config exports the type only under a deprecated name")]
     let files = Default::default();
-    let profiles = aws_config::profile::load(&Fs::real(), &Env::real(), &files, None).await;
+    let profiles = aws_config::profile::load(&Fs::real(), env, &files, None).await;
     let profiles = profiles.map_err(|error| LocationError::InvalidProfile(error_chain(&error)))?;
-    match profiles.selected_profile() {
-        "default" | "" => Ok(()),
-        name if profiles.get_profile(name).is_some() => Ok(()),
-        name => Err(LocationError::MissingProfile(name.to_owned())),
+    let name = profiles.selected_profile();
+    if name != DEFAULT_PROFILE && profiles.get_profile(name).is_none() {
+        return Err(LocationError::MissingProfile(name.to_owned()));
     }
+    Ok(profiles)
 }
 
-/// Returns a setting from the environment or else from the profile. In each, a value for S3 overrides the general one.
-fn s3_setting(config: &SdkConfig, variable: &str, profile_key: &str) -> Option<String> {
-    let load = |variable| {
-        let key = ServiceConfigKey::builder().service_id("S3").env(variable).profile(profile_key).build();
-        config.service_config()?.load_config(key.expect("all fields are set"))
-    };
-    let value = load(variable)?;
-    // Deployment templates leave variables empty, which must not hide the profile.
-    if value.is_empty() { load("SAKIA_NO_SUCH_VARIABLE").filter(|value| !value.is_empty()) } else { Some(value) }
-}
-
-async fn instance_region(http: SharedHttpClient) -> Option<String> {
+async fn instance_region() -> Option<String> {
+    let http = http::sdk_client(https::client(METADATA_TIMEOUT, TrustStore::system()));
     let config = ProviderConfig::without_region().with_http_client(http);
     let provider = ImdsRegionProvider::builder().configure(&config).build();
     let region = timeout(METADATA_TIMEOUT, provider.region()).await.ok()??;

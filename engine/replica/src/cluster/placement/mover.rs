@@ -18,7 +18,7 @@ use crate::placement::{Access, ShardId};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The bounds of how long appends stay paused while the earlier ones complete. That takes a PUT and a GET, so the limit
-/// is half of `remote.wal.fallback.after.ms`, which an operator raises for a slow store.
+/// is half of `remote.wal.fallback.after.ms`, which an operator raises for a store with a high latency.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 

@@ -267,7 +267,7 @@ async fn request<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> 
 }
 
 /// Sends an idempotent request at intervals until there is a response. The first request has the store's whole timeout,
-/// so that a slow store passes its checks too.
+/// so that a store with a high latency passes its checks too.
 async fn first_response<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
     let resend = async {
         sleep(RESEND_INTERVAL).await;

@@ -64,11 +64,14 @@ impl ReplicaFills {
 
     /// Plans the response to a new replica and schedules the uploads that it needs. Returns `None` for other followers,
     /// and while fill objects cannot be used (R30).
+    ///
+    /// `memory_bytes` is the replica's share of the follower's memory, or `None` if it is throttled.
     pub(super) fn plan(
         &mut self,
         replica: &LocalReplica,
         fetch: &ReplicaFetch,
         context: FetchPlanContext<'_>,
+        memory_bytes: Option<usize>,
         budget: &mut ResponseBudget,
     ) -> Option<FetchPlan> {
         let fill = self.get_mut(fetch.broker)?;
@@ -80,6 +83,7 @@ impl ReplicaFills {
             return None;
         }
         let plan = fill.plan(fetch, context, budget);
+        fill.keep_pace(replica.metrics.bytes_in.local_value(), memory_bytes, context.fallback_after, context.now);
         schedule(fill, replica);
         Some(plan)
     }

@@ -140,7 +140,9 @@ impl Leader {
             fallback_after: context.config.wal.fallback_after,
             now,
         };
-        let fill_plan = self.fills.plan(replica, &fetch, situation, budget);
+        let memory_bytes =
+            (!throttle.is_active()).then(|| params.in_flight_limit.bytes / params.paced_partitions.max(1));
+        let fill_plan = self.fills.plan(replica, &fetch, situation, memory_bytes, budget);
         let plan = fill_plan.unwrap_or_else(|| plan(&checked, situation, budget));
         match plan {
             FetchPlan::Direct { .. } => {

@@ -97,12 +97,16 @@ fn region_comes_from_the_url_then_the_variables_then_the_profile() {
     if read_if_child() {
         return;
     }
-    let home = home_with("region-home", &[("config", "[default]\nregion = sa-east-1\n")]);
+    let home = home_with(
+        "region-home",
+        &[("config", "[default]\nregion = sa-east-1\n[profile role]\nsource_profile = default\n")],
+    );
     let all = [("AWS_REGION", "eu-west-1"), ("AWS_DEFAULT_REGION", "eu-west-2"), ("HOME", &home)];
     assert_eq!(destination("s3://wal?region=us-west-2", &all), "wal.s3.us-west-2.amazonaws.com:443");
     assert_eq!(destination("s3://wal", &all), "wal.s3.eu-west-1.amazonaws.com:443");
     assert_eq!(destination("s3://wal", &all[1..]), "wal.s3.eu-west-2.amazonaws.com:443");
     assert_eq!(destination("s3://wal", &all[2..]), "wal.s3.sa-east-1.amazonaws.com:443");
+    assert_eq!(destination("s3://wal", &[all[2], ("AWS_PROFILE", "role")]), "wal.s3.sa-east-1.amazonaws.com:443");
 }
 
 #[test]
@@ -156,6 +160,21 @@ fn endpoint_comes_from_the_url_then_the_variables_then_the_profile() {
 }
 
 #[test]
+fn empty_variable_hides_no_other_source() {
+    if read_if_child() {
+        return;
+    }
+    let home = home_with("empty-home", &[("config", "[default]\nendpoint_url = https://profile\n")]);
+    for name in ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
+        assert_eq!(destination("s3://wal?region=eu-west-1", &[(name, ""), ("HOME", &home)]), "profile:443", "{name}");
+    }
+    let endpoints = [("AWS_ENDPOINT_URL_S3", ""), ("AWS_ENDPOINT_URL", "https://any"), ("HOME", &home)];
+    assert_eq!(destination("s3://wal", &endpoints), "any:443");
+    let regions = [("AWS_REGION", ""), ("AWS_DEFAULT_REGION", "eu-west-2"), ("AWS_DEFAULT_PROFILE", "default")];
+    assert_eq!(destination("s3://wal", &regions), "wal.s3.eu-west-2.amazonaws.com:443");
+}
+
+#[test]
 fn private_store_gets_path_style_requests_signed_for_the_configured_region() {
     if read_if_child() {
         return;
@@ -187,6 +206,9 @@ fn uncertain_destination_or_protection_is_an_error_before_any_request() {
         return;
     }
     let broken_home = home_with("broken-home", &[("config", "[default\nendpoint_url = https://store\n")]);
+    let unclear_home = home_with("unclear-home", &[("config", "[default]\nuse_fips_endpoint = 1\n")]);
+    let unreadable_home = home_with("unreadable-home", &[]);
+    std::fs::create_dir_all(format!("{unreadable_home}/.aws/config")).unwrap();
     let proxy = MockServer::new(vec![rejected_tunnel()]);
     let url = "s3://wal?region=eu-west-1";
     for (url, variable, remedy) in [
@@ -194,7 +216,10 @@ fn uncertain_destination_or_protection_is_an_error_before_any_request() {
         (url, ("AWS_ENDPOINT_URL", "store:9000"), "AWS_ENDPOINT_URL or the profile's endpoint_url must be"),
         (url, ("AWS_PROFILE", "missing"), "correct AWS_PROFILE"),
         (url, ("HOME", &broken_home), "failed to read the AWS profile"),
-        (url, ("AWS_CONFIG_FILE", "/dev/null/config"), "cannot open AWS_CONFIG_FILE"),
+        (url, ("AWS_CONFIG_FILE", "/dev/null/config"), "cannot read /dev/null/config"),
+        (url, ("HOME", &unreadable_home), ".aws/config: Is a directory"),
+        (url, ("HOME", &unclear_home), "use_fips_endpoint must be true or false"),
+        ("s3://wal?endpoint=https://store", ("AWS_USE_FIPS_ENDPOINT", "1"), "must be true or false"),
         ("s3://wal?endpoint=https://store", ("AWS_USE_FIPS_ENDPOINT", "true"), "remove one of them"),
         (url, ("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), "AWS_SERVER_SIDE_ENCRYPTION is not supported"),
         (url, ("AWS_SSE_KMS_KEY_ID", "alias/wal"), "`sse-kms-key-id`"),

@@ -30,7 +30,7 @@ const DEFAULT_BATCH_BYTES: f64 = 16_384.0;
 const JUDGED_BATCHES_MIN: u32 = 6;
 
 /// The size of the object whose PUT and GET make up the default commit latency.
-const TYPICAL_OBJECT_BYTES: u64 = 1 << 20;
+const LATENCY_OBJECT_BYTES: u64 = 1 << 20;
 
 pub(super) struct Prediction {
     pub zones: u32,
@@ -102,7 +102,7 @@ struct BucketPrice {
 impl Prediction {
     pub fn new(sample: &ClusterSample, assumed: &AssumedArgs, settings: &UploadSettings, prices: &Prices) -> Self {
         let zones = Zones::of(sample, assumed.zones);
-        let typical = settings.interval + StoreProfile::for_prices(prices).put_and_get_latency(TYPICAL_OBJECT_BYTES);
+        let typical = settings.interval + StoreProfile::for_prices(prices).put_and_get_latency(LATENCY_OBJECT_BYTES);
         let commit_latency = assumed.commit_latency_ms.map_or(typical, Duration::from_millis);
         let mut topics = Vec::new();
         let mut throttled_producers = Vec::new();
