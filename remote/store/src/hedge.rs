@@ -44,6 +44,12 @@ impl HedgePolicy {
         Self { percent_max, latencies: VecDeque::new(), since_refresh: 0, delay: None, tokens: 0 }
     }
 
+    /// Allows a burst of hedges from the start, which wait for `delay` until enough latencies are known.
+    #[must_use]
+    pub fn with_initial_delay(self, delay: Duration) -> Self {
+        Self { delay: Some(delay), tokens: BURST * 100, ..self }
+    }
+
     /// Records the latency of a successful request, measured from its first attempt.
     pub fn record_latency(&mut self, latency: Duration) {
         self.tokens = (self.tokens + self.percent_max).min(BURST * 100);
@@ -108,6 +114,16 @@ mod tests {
             hedge.record_latency(Duration::from_micros(300));
         }
         assert_eq!(hedge.delay(), Some(DELAY_MIN));
+    }
+
+    #[test]
+    fn initial_delay_allows_a_burst_and_applies_until_latencies_are_known() {
+        let mut hedge = HedgePolicy::new(2).with_initial_delay(ms(500));
+        assert_eq!(hedge.delay(), Some(ms(500)));
+        assert_eq!((0..100).filter(|_| hedge.try_acquire()).count(), BURST.into_usize());
+        (0..SAMPLES_MIN).for_each(|_| hedge.record_latency(ms(5)));
+        assert_eq!(hedge.delay(), Some(ms(5)));
+        assert_eq!(HedgePolicy::new(0).with_initial_delay(ms(500)).delay(), None);
     }
 
     #[test]

@@ -321,7 +321,8 @@ fn record_after_two_idle_minutes_commits_without_delay() {
     fixture.run_in_sync(Duration::from_secs(120));
     let idle = fixture.cluster.bucket.ledger().since(&before);
     assert_eq!(idle.attempts(Verb::Put), 0, "idle brokers should not upload");
-    assert!((20..=26).contains(&idle.attempts(Verb::Get)), "each broker should keep one connection alive: {idle:?}");
+    // Two brokers have used the bucket, and each sends a GET every four seconds.
+    assert!((56..=62).contains(&idle.attempts(Verb::Get)), "each broker should keep one connection alive: {idle:?}");
     let hosts = fixture.cluster.hosts();
     let tp = fixture.partitions[0].clone();
     let elapsed = fixture.cluster.world.block_on(&fixture.cluster.client_machine, TIMEOUT, async move {

@@ -320,7 +320,8 @@ fn lagging_partitions_take_no_slices_from_the_objects_of_caught_up_ones() {
     let needed = written(&fixture) - written_before;
     let taken = fixture.cluster.brokers[2].metric("kafka_server_remote_wal_fetch_bytes_total", TOPIC);
     println!("rejoined in {took:?}, took {taken} of {needed} bytes, {} sent directly", fixture.direct_bytes());
-    assert!(taken < needed + rate && fixture.direct_bytes() < rate / 10);
+    // The follower was up to a second behind when it stopped.
+    assert!(taken < needed + 2 * rate && fixture.direct_bytes() < rate / 10);
 }
 
 #[test]

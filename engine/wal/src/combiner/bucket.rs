@@ -82,7 +82,11 @@ impl Bucket {
             last_used_at: Cell::new(None),
             pacing: RefCell::default(),
             put_hedge: RefCell::new(HedgePolicy::new(config.wal.put_hedge_percent)),
-            get_hedge: RefCell::new(HedgePolicy::new(config.wal.get_hedge_percent)),
+            // A restarted follower requests its backlog before it knows any latency, and one stalled GET would make all
+            // its partitions fall back.
+            get_hedge: RefCell::new(
+                HedgePolicy::new(config.wal.get_hedge_percent).with_initial_delay(config.wal.fallback_after / 2),
+            ),
             breaker: RefCell::new(CircuitBreaker::default()),
             shared_state,
         }
