@@ -1,5 +1,6 @@
 """Command-line options, test selection and shared fixtures. README.md explains how to run the suite."""
 
+import gc
 import os
 import random
 import resource
@@ -94,6 +95,9 @@ def pytest_runtest_makereport():
 
 
 def open_sandbox(request):
+    # A client of an earlier test that is left in a reference cycle would reconnect to a cluster that reuses its ports,
+    # and create its topics there.
+    gc.collect()
     seed = request.config.option.seed
     if seed is None:
         # The gate's result must depend only on the source.
