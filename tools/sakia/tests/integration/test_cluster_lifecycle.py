@@ -53,21 +53,25 @@ def bytes_from_buckets(cluster, topic):
 
 
 @contextlib.contextmanager
-def expect_moves_through_the_bucket(cluster, producers):
-    """Asserts that the block moves replicas of every topic, and that few of their bytes come from other brokers."""
+def expect_moves_through_the_bucket(cluster, producers, moved_topics):
+    """Asserts that the block moves replicas, and that few of their bytes come from other brokers.
+
+    The topics that moved are added to `moved_topics`. A rebalance evens out bytes, so it may leave a topic as it is.
+    """
     before = {topic: (replicas(cluster, topic), bytes_from_brokers(cluster, topic)) for topic in TOPICS}
     from_buckets = bytes_from_buckets(cluster, "plain")
     # A record's value has at least 200 bytes, so this underestimates the moved bytes.
     partition_bytes = 200 * min(len(producer.acknowledged) for producer in producers) / PARTITIONS
     yield
-    for topic, (old_replicas, old_bytes) in before.items():
-        moved = len(replicas(cluster, topic) - old_replicas)
-        assert moved > 0, topic
-        share = (bytes_from_brokers(cluster, topic) - old_bytes) / (moved * partition_bytes)
-        print(f"{topic}: {moved} replicas moved, with at most {share:.1%} of their bytes from brokers")
+    moves = {topic: len(replicas(cluster, topic) - old_replicas) for topic, (old_replicas, _) in before.items()}
+    assert any(moves.values())
+    for topic in filter(moves.get, TOPICS):
+        share = (bytes_from_brokers(cluster, topic) - before[topic][1]) / (moves[topic] * partition_bytes)
+        print(f"{topic}: {moves[topic]} replicas moved, with at most {share:.1%} of their bytes from brokers")
         assert share < MAX_SHARE_FROM_BROKERS, topic
+        moved_topics.add(topic)
     # The records of the untiered topic must have come from the remote WAL, or the metrics have missed the moves.
-    assert bytes_from_buckets(cluster, "plain") - from_buckets >= partition_bytes
+    assert not moves["plain"] or bytes_from_buckets(cluster, "plain") - from_buckets >= partition_bytes
 
 
 def replace_controller(cluster, old, new):
@@ -105,13 +109,15 @@ def test_cluster_grows_shrinks_and_restarts_without_loss_or_alarm(sandbox):
             producer.wait_for_acks(INITIAL_RECORDS)
     alarm = OfflineAlarm(cluster)
 
+    moved_topics = set()
     cluster.add_broker(4)
-    with expect_moves_through_the_bucket(cluster, producers):
+    with expect_moves_through_the_bucket(cluster, producers, moved_topics):
         cluster.admin("cluster", "rebalance", "--yes")
 
     cluster.brokers = (2, 3, 4)
-    with expect_moves_through_the_bucket(cluster, producers):
+    with expect_moves_through_the_bucket(cluster, producers, moved_topics):
         cluster.admin("broker", "decommission", 1, "--yes")
+    assert moved_topics == set(TOPICS)
     cluster.stop_node(1)
     del cluster.processes[1]
     assert [broker["id"] for broker in cluster.admin("cluster", "describe")["brokers"]] == [2, 3, 4]
