@@ -250,7 +250,8 @@ impl FramedBatch {
             return Ok(ValidatedBatch::Unchanged(CheckedBatch::new(self.bytes, header, records.max_timestamp_ms)));
         }
         let target = target.unwrap_or(CompressionLevel::default_for(compression));
-        Ok(ValidatedBatch::Convert(Conversion { bytes: self.bytes, header, records, target, limits: *limits }))
+        let batch_bytes_max = limits.batch_bytes_max;
+        Ok(ValidatedBatch::Convert(Conversion { bytes: self.bytes, header, records, target, batch_bytes_max }))
     }
 }
 

@@ -5,24 +5,18 @@
 //!
 //! The records stream from the decompressor into the compressor. Apart from the state of the codecs, a conversion holds
 //! only its output, and it stops when that exceeds the size limit.
-//!
-//! The records are not assumed to be those that were validated. A zstd frame with a match outside its window can
-//! decompress differently each time, so the result is validated again if the records exceed the window.
 
 use std::io::{self, BufWriter, Write};
 
 use bytes::Bytes;
 
-use super::check::CheckLimits;
-use super::compression::{Compression, CompressionLevel, Decompressor};
+use super::compression::{CompressionLevel, Decompressor};
 use super::cursor::{read_varint, read_varlong};
 use super::error::BatchError;
 use super::header::{Attributes, BatchHeader, HEADER_LEN};
 use super::placed::CheckedBatch;
 use super::record::{put_varint, put_varlong};
-use super::record_parser::DecompressingSource;
-use super::validate::{ValidRecords, validate_records};
-use super::zstd_context::reusable_output_len;
+use super::validate::ValidRecords;
 use crate::api::error::ErrorCode;
 
 /// A valid batch that cannot be stored as the producer sent it.
@@ -32,7 +26,7 @@ pub struct Conversion {
     pub(super) header: BatchHeader,
     pub(super) records: ValidRecords,
     pub(super) target: CompressionLevel,
-    pub(super) limits: CheckLimits,
+    pub(super) batch_bytes_max: usize,
 }
 
 impl Conversion {
@@ -47,7 +41,7 @@ impl Conversion {
     /// `MESSAGE_TOO_LARGE` if the result exceeds the size limit with which the batch was validated, and
     /// `INVALID_RECORD` if the records can no longer be read.
     pub fn run(self) -> Result<CheckedBatch, BatchError> {
-        let len_max = self.limits.batch_bytes_max;
+        let len_max = self.batch_bytes_max;
         let mut output = LimitedWriter { bytes: vec![0; HEADER_LEN], len_max, is_exceeded: false };
         let written = self
             .new_records_len()
@@ -57,11 +51,7 @@ impl Conversion {
             let message = format!("batch exceeds the maximum of {len_max} bytes after conversion to {codec}");
             return Err(BatchError::new(ErrorCode::MessageTooLarge, message));
         }
-        let changed = || BatchError::invalid("batch does not decompress to the same records twice");
-        written.map_err(|_| changed())?;
-        if self.may_decompress_differently() && !self.is_valid_result(&output.bytes[HEADER_LEN..]) {
-            return Err(changed());
-        }
+        written.map_err(|_| BatchError::invalid("batch does not decompress to the same records twice"))?;
         let mut bytes = output.bytes;
         bytes.shrink_to_fit();
         let mut attributes = Attributes::default().with_compression(self.target.codec);
@@ -70,20 +60,6 @@ impl Conversion {
         }
         let header = BatchHeader { attributes, ..self.header }.seal(&mut bytes);
         Ok(CheckedBatch::new(Bytes::from(bytes), header, self.records.max_timestamp_ms))
-    }
-
-    fn may_decompress_differently(&self) -> bool {
-        self.header.compression() == Compression::Zstd
-            && reusable_output_len(&self.bytes[HEADER_LEN..]).is_none_or(|len| len < self.records.len)
-    }
-
-    /// Returns whether the converted records are valid, and have the properties that the batch's header will state.
-    fn is_valid_result(&self, converted: &[u8]) -> bool {
-        // Renumbering adds fewer bytes to a record than the smallest one has.
-        let Ok(stream) = Decompressor::new(self.target.codec, converted, 2 * self.records.len) else { return false };
-        validate_records(DecompressingSource::new(stream), &self.header, &self.limits).is_ok_and(|records| {
-            records.has_consecutive_offsets && records.max_timestamp_ms == self.records.max_timestamp_ms
-        })
     }
 
     /// Returns the number of bytes that [`Self::write_records`] writes.

@@ -1,9 +1,8 @@
 //! Decides how much of a batch a reused zstd context may decompress, so that it accepts what a new one accepts.
 //!
-//! The library checks neither that a match lies within the declared window nor, if the last block is empty, the
-//! declared content size. The outcome for such a frame depends on the size and the content of the context's buffers,
-//! and thus on earlier frames. A reused context could accept a batch that a consumer then fails to read. Output that
-//! fits in both declared sizes never wraps around in those buffers, so it does not depend on them.
+//! The library notices a match outside the declared window, or content beyond the declared size, only once the output
+//! has wrapped around in the context's buffers. Their size depends on earlier frames, so a reused context could accept
+//! a batch that a consumer then fails to read. Output that fits in both declared sizes never wraps around.
 //!
 //! The frame header is described in RFC 8878, section 3.1.1.1:
 //!
@@ -68,6 +67,18 @@ mod tests {
             assert!(buffer.decompress(Compression::Zstd, &invalid, LIMIT).is_err());
         }
         assert_eq!(buffer.decompress(Compression::Zstd, &valid, LIMIT).unwrap(), input);
+    }
+
+    /// Before version 1.6, the library accepted this frame and returned stale bytes of its buffers for the match.
+    #[test]
+    fn match_into_the_overwritten_part_of_the_buffer_is_rejected() {
+        let noise = |n: u64| crc32c::crc32c(&(n * n).to_le_bytes()).to_le_bytes().map(|byte| byte % 64);
+        let mut input: Vec<u8> = (0..132_000).flat_map(noise).collect();
+        // The buffer holds three blocks of 128 KiB, and the literals of the fourth overwrite the first.
+        input.copy_within(80 << 10..96 << 10, 384 << 10);
+        let mut frame = streamed_frame(&input, 20);
+        frame[5] = 7 << 3;
+        assert!(decompress(Compression::Zstd, &frame, LIMIT).is_err());
     }
 
     #[test]

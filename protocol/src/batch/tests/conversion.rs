@@ -88,34 +88,3 @@ fn records_that_change_after_their_validation_are_rejected() {
         assert_eq!(error.code, crate::api::error::ErrorCode::InvalidRecord);
     }
 }
-
-#[test]
-fn records_that_are_copied_after_a_change_are_not_stored() {
-    // With a second frame, even an empty one, the output is not known to stay within the window.
-    let two_frames = |body: &[u8]| {
-        let mut bytes = batch_with_body(Compression::Zstd, 1, body).to_vec();
-        let header = BatchHeader::parse(&bytes).unwrap();
-        bytes.extend(compress(Compression::Zstd, &[]));
-        header.seal(&mut bytes);
-        Bytes::from(bytes)
-    };
-    let sent = two_frames(&[0x0c, 0, 0, 0, 0x01, 0x01, 0]);
-    // The record gets a value that is not there, another offset delta, or another timestamp.
-    let changed = [[0x0c, 0, 0, 0, 0x01, 0x7e, 0], [0x0c, 0, 0, 2, 0x01, 0x01, 0], [0x0c, 0, 2, 0, 0x01, 0x01, 0]];
-    for codec in [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4] {
-        let convert = |bytes| {
-            let target = Some(CompressionLevel::default_for(codec));
-            let validated = RawBatch::new(&sent).framed(9).unwrap().validate(&LIMITS, target).unwrap();
-            let ValidatedBatch::Convert(conversion) = validated else { panic!("the codec must be changed") };
-            Conversion { bytes, ..conversion }.run().map(drop).map_err(|error| error.code)
-        };
-        assert_eq!(convert(sent.clone()), Ok(()));
-        for body in changed {
-            assert_eq!(
-                convert(two_frames(&body)),
-                Err(crate::api::error::ErrorCode::InvalidRecord),
-                "{codec:?}, {body:?}"
-            );
-        }
-    }
-}
