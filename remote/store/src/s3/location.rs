@@ -6,20 +6,20 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::iter::successors;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use aws_config::imds::region::ImdsRegionProvider;
-use aws_config::meta::region::ProvideRegion;
-use aws_config::profile::{ProfileFileRegionProvider, ProfileSet};
+use aws_config::profile::ProfileSet;
 use aws_config::provider_config::ProviderConfig;
 use aws_runtime::env_config::EnvConfigValue;
 use aws_types::os_shim_internal::{Env, Fs};
 use hyper::Uri;
 use sakia_remote::url::S3Url;
 use tokio::time::timeout;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::http;
 use crate::classify::error_chain;
@@ -141,14 +141,17 @@ impl AwsSettings {
         let profiles = match load_profiles(&env).await {
             Ok(profiles) => profiles,
             // The profile cannot redirect the requests for this URL.
-            Err(_) if url.endpoint.is_some() => ProfileSet::default(),
+            Err(error) if url.endpoint.is_some() => {
+                warn!(bucket = url.bucket, %error, "ignoring the settings of the AWS profile");
+                ProfileSet::default()
+            }
             Err(error) => return Err(error),
         };
         let sources = SettingSources { env, profiles };
         let ignores_endpoint =
             sources.is_on("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "ignore_configured_endpoint_urls")?;
         let mut settings = Self {
-            region: sources.region().await,
+            region: sources.region(),
             endpoint: if ignores_endpoint { None } else { sources.get("AWS_ENDPOINT_URL", "endpoint_url") },
             uses_fips: sources.is_on("AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint")?,
             uses_dual_stack: sources.is_on("AWS_USE_DUALSTACK_ENDPOINT", "use_dualstack_endpoint")?,
@@ -185,14 +188,17 @@ impl SettingSources {
         value.to_ascii_lowercase().parse().map_err(|_| LocationError::InvalidSwitch { variable, profile_key })
     }
 
-    async fn region(&self) -> Option<String> {
+    /// A profile without a region inherits that of its `source_profile`, as in the SDK, whose own provider would read
+    /// the empty variables of the process.
+    fn region(&self) -> Option<String> {
         if let Ok(region) = self.env.get("AWS_REGION").or_else(|_| self.env.get("AWS_DEFAULT_REGION")) {
             return Some(region);
         }
-        // The provider also follows `source_profile`.
-        let provider = ProfileFileRegionProvider::builder().profile_name(self.profiles.selected_profile()).build();
-        let region = ProvideRegion::region(&provider).await?.to_string();
-        (!region.is_empty()).then_some(region)
+        let selected = self.profiles.get_profile(self.profiles.selected_profile());
+        let chain = successors(selected, |profile| self.profiles.get_profile(profile.get("source_profile")?));
+        // Profiles can refer to each other in a cycle.
+        let region = chain.take(self.profiles.profiles().count()).find_map(|profile| profile.get("region"))?;
+        (!region.is_empty()).then(|| region.to_owned())
     }
 }
 

@@ -168,6 +168,12 @@ fn empty_variable_hides_no_other_source() {
     for name in ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
         assert_eq!(destination("s3://wal?region=eu-west-1", &[(name, ""), ("HOME", &home)]), "profile:443", "{name}");
     }
+    let config = "[default]\nsource_profile = base\n[profile base]\nregion = eu-north-1\n";
+    let region_home = home_with("empty-region-home", &[("config", config)]);
+    for name in ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_REGION"] {
+        let found = destination("s3://wal", &[(name, ""), ("HOME", &region_home)]);
+        assert_eq!(found, "wal.s3.eu-north-1.amazonaws.com:443", "{name}");
+    }
     let endpoints = [("AWS_ENDPOINT_URL_S3", ""), ("AWS_ENDPOINT_URL", "https://any"), ("HOME", &home)];
     assert_eq!(destination("s3://wal", &endpoints), "any:443");
     let regions = [("AWS_REGION", ""), ("AWS_DEFAULT_REGION", "eu-west-2"), ("AWS_DEFAULT_PROFILE", "default")];
