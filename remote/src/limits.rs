@@ -37,10 +37,6 @@ pub const OBJECT_LENGTH_MAX: u64 = 1024 * 1024 * 1024;
 /// The maximum number of object references in one fetch response. The rest are sent in the next response.
 pub const RESPONSE_OBJECTS_MAX: usize = 1024;
 
-/// The maximum number of excluded slices per reference. Above it, the leader omits the object and sends the records
-/// directly.
-pub const EXCLUDED_SLICES_MAX: usize = 4096;
-
 /// The maximum number of partitions in a replica fetch session, which equals the limit for one request. A higher
 /// partition index is rejected as malformed.
 pub const SESSION_PARTITIONS_MAX: u32 = 1 << 18;

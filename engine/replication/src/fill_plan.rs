@@ -14,13 +14,13 @@ use std::time::Duration;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
 use usize_cast::{FromUsize, IntoUsize};
 
+use super::catch_up::{DIRECT_PERIODS, Gain, PERIODS_WITHOUT_GAIN_MAX};
 use super::fetch_plan::{
     FallbackReason, FetchPlan, FetchPlanContext, ReplicaFetch, ResponseBudget, SentStatus, direct, requires_direct,
     sent_status,
 };
 use super::limits::{FILL_OBJECT_BYTES, FILL_OBJECTS_AHEAD, FILL_START_TIMEOUT, FILL_TIMEOUT_FACTOR};
 use super::progress::DeliveryMode;
-use super::read_ahead::{DIRECT_PERIODS, PERIODS_WITHOUT_GAIN_MAX};
 use super::wal_index::IndexedSlice;
 
 /// The most that one interval between two fetches counts towards [`FILL_START_TIMEOUT`]. A replica that does not fetch,
@@ -54,7 +54,7 @@ struct PacePeriod {
     /// The bytes that the leader had appended by then.
     earlier_appended_bytes: u64,
     copied_bytes: u64,
-    /// How many periods before this one, in a row, the replica has not gained with the largest window.
+    /// How many periods before this one, in a row, the replica has not gained although its window could not grow.
     periods_without_gain: u32,
 }
 
@@ -75,9 +75,12 @@ pub struct ReplicaFill {
     /// `None` once the replica has begun to copy records.
     start: Option<StartWait>,
     fetch_offset: Offset,
-    /// At most `objects_ahead`.
     ranges: VecDeque<FillRange>,
+    /// The size of the window. No upload starts while there are this many ranges.
     objects_ahead: usize,
+    /// The bytes that the replica copied in the period before its window was last doubled. It is 0 if that no longer
+    /// says whether another doubling would help.
+    copied_before_doubling: u64,
     /// `None` while the replica is throttled or uses direct replication.
     period: Option<PacePeriod>,
     /// The end of a period of direct replication for a replica that could not keep pace.
@@ -97,6 +100,7 @@ impl ReplicaFill {
             fetch_offset: Offset::ZERO,
             ranges: VecDeque::new(),
             objects_ahead: *FILL_OBJECTS_AHEAD.start(),
+            copied_before_doubling: 0,
             period: None,
             direct_until: None,
             direct_below: Offset::ZERO,
@@ -179,8 +183,8 @@ impl ReplicaFill {
         }
     }
 
-    /// Doubles the window if one window per PUT and GET hardly exceeds what the partition receives. A replica that
-    /// keeps falling behind with the largest window uses direct replication for a while (R12).
+    /// Doubles the window of a replica that gains too slowly on the leader, for as long as that makes it faster. A
+    /// replica that still does not gain uses direct replication for a while (R12).
     ///
     /// `appended_bytes` counts all bytes that the leader has appended. `memory_bytes` bounds the window, and is `None`
     /// for a throttled replica, which is not meant to keep pace.
@@ -191,13 +195,16 @@ impl ReplicaFill {
         fallback_after: Duration,
         now: Duration,
     ) {
-        let Some(memory_bytes) = memory_bytes.filter(|_| self.direct_until.is_none()) else {
+        let (objects_min, objects_max) = FILL_OBJECTS_AHEAD.into_inner();
+        let objects_max = (memory_bytes.unwrap_or(0) / FILL_OBJECT_BYTES).clamp(objects_min, objects_max);
+        if self.objects_ahead > objects_max {
+            self.objects_ahead = objects_max;
+            self.copied_before_doubling = 0;
+        }
+        if memory_bytes.is_none() || self.direct_until.is_some() {
             self.period = None;
             return;
-        };
-        let objects_max =
-            (memory_bytes / FILL_OBJECT_BYTES).clamp(*FILL_OBJECTS_AHEAD.start(), *FILL_OBJECTS_AHEAD.end());
-        self.objects_ahead = self.objects_ahead.min(objects_max);
+        }
         let mut next = PacePeriod {
             started_at: now,
             earlier_appended_bytes: appended_bytes,
@@ -208,14 +215,20 @@ impl ReplicaFill {
         if now < period.started_at + fallback_after * FILL_TIMEOUT_FACTOR {
             return;
         }
-        let appended = appended_bytes.saturating_sub(period.earlier_appended_bytes);
         let copied = period.copied_bytes;
-        // A replica that has copied less than one window waits for something other than the bucket.
-        if copied >= u64::from_usize(self.window_bytes()) && copied < appended + appended / 2 {
-            if self.objects_ahead == objects_max && copied < appended + appended / 8 {
+        let gain = Gain::new(copied, appended_bytes.saturating_sub(period.earlier_appended_bytes));
+        let is_waiting_for_other_fills = copied < u64::from_usize(objects_min * FILL_OBJECT_BYTES);
+        if gain == Gain::Sufficient {
+            self.copied_before_doubling = 0;
+        } else if !is_waiting_for_other_fills {
+            // If the limit is bandwidth rather than latency, a larger window only makes the downloads time out.
+            let has_doubling_helped = copied >= self.copied_before_doubling + self.copied_before_doubling / 4;
+            if has_doubling_helped && self.objects_ahead < objects_max {
+                self.objects_ahead = objects_max.min(2 * self.objects_ahead);
+                self.copied_before_doubling = copied;
+            } else if gain == Gain::Negligible {
                 next.periods_without_gain = period.periods_without_gain + 1;
             }
-            self.objects_ahead = objects_max.min(2 * self.objects_ahead);
         }
         self.period = Some(next);
         if next.periods_without_gain >= PERIODS_WITHOUT_GAIN_MAX {

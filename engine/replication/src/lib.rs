@@ -8,6 +8,7 @@
 //! - [`fetch_plan`] validates the fetch and chooses between object references and direct replication. It consults
 //!   [`wal_index`] for uploaded slices, [`upload`] for pending uploads, and [`read_ahead`] for lagging followers.
 //! - [`fill_plan`] plans the responses to a new replica instead, which copies the log from the buckets.
+//! - [`catch_up`] judges whether a lagging follower or a new replica gains on the leader.
 //! - [`leader`] tracks each follower's [`progress`] and maintains the ISR and the high watermark.
 //! - [`leadership_transfer`] moves leadership, and [`object_ack`] changes the ack mode.
 //!
@@ -21,6 +22,7 @@
 //! - [`read_replicas`] redirects them to brokers that copy a partition without being assigned to it.
 
 pub mod breaker;
+pub mod catch_up;
 mod compact_slices;
 pub mod fetch_plan;
 pub mod fetch_session;

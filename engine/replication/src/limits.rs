@@ -49,6 +49,9 @@ pub const READ_AHEAD_BYTES_MIN: usize = 24 << 20;
 /// The maximum number of object references in a fetch response. The rest wait for the next fetch.
 pub const REFERENCES_PER_RESPONSE_MAX: usize = 1024;
 
+/// The most slices of one partition that a follower may have in flight, however much memory it has.
+const IN_FLIGHT_SLICES_MAX: usize = 512;
+
 /// How much of one partition a follower may have received as references but not yet written. Further references wait
 /// for a later fetch, because the follower could not buffer them if the first slice were delayed.
 ///
@@ -61,12 +64,12 @@ pub struct InFlightLimit {
 }
 
 impl InFlightLimit {
-    /// The limit of replicas that advance at a pace of their own, and so do not share the window of the others.
+    /// The limit that every follower has memory for. New and throttled replicas get it instead of the read-ahead.
     pub const MIN: Self = Self { bytes: 32 << 20, slices: 128 };
 
     /// Returns the limit of a follower that has `download_bytes` of memory for its downloads.
     pub fn new(download_bytes: usize) -> Self {
-        Self { bytes: download_bytes.max(Self::MIN.bytes), slices: 512 }
+        Self { bytes: download_bytes.max(Self::MIN.bytes), slices: IN_FLIGHT_SLICES_MAX }
     }
 }
 
@@ -79,7 +82,8 @@ pub const FILL_OBJECT_BYTES: usize = 2 << 20;
 
 /// How many fill objects a leader uploads beyond the fetch offset of a new replica, which copies that much per PUT and
 /// GET. The number rises only for a replica that needs more to gain on the leader.
-pub const FILL_OBJECTS_AHEAD: RangeInclusive<usize> = InFlightLimit::MIN.bytes / FILL_OBJECT_BYTES..=512;
+pub const FILL_OBJECTS_AHEAD: RangeInclusive<usize> =
+    InFlightLimit::MIN.bytes / FILL_OBJECT_BYTES..=IN_FLIGHT_SLICES_MAX;
 
 /// The upload or download of a fill object may take this many times `remote.wal.fallback.after.ms`, because the object
 /// is large and no producer waits for it.

@@ -22,13 +22,8 @@ use sakia_remote::ReferencedObject;
 use sakia_remote::key::SEQUENCED_BASE;
 use usize_cast::FromUsize;
 
+use super::catch_up::{DIRECT_PERIODS, Gain, PERIODS_WITHOUT_GAIN_MAX};
 use super::limits::{InFlightLimit, READ_AHEAD_BYTES_MIN};
-
-/// A follower falls back after this many consecutive periods in which it has not gained with the largest window.
-pub(super) const PERIODS_WITHOUT_GAIN_MAX: u32 = 3;
-
-/// The number of periods for which it then uses direct replication.
-pub const DIRECT_PERIODS: u32 = 10;
 
 /// The highest object sequence number that may be referenced in each WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -175,10 +170,10 @@ impl Window {
         let uploaded = missing.last.saturating_sub(earlier.last);
         // A follower whose window includes the newest object lags by the bucket's latency, and cannot gain.
         let is_held_back = missing.last.saturating_sub(missing.first) >= objects;
-        // With a smaller gain, catching up would take more than eight times as long as the outage.
-        let has_not_gained = is_held_back && downloaded < uploaded + uploaded / 8 && objects == objects_max;
+        let gain = Gain::new(downloaded, uploaded);
+        let has_not_gained = is_held_back && gain == Gain::Negligible && objects == objects_max;
         self.periods_without_gain = if has_not_gained { self.periods_without_gain + 1 } else { 0 };
-        if is_held_back && downloaded < uploaded + uploaded / 2 {
+        if is_held_back && gain != Gain::Sufficient {
             self.needed_objects = (2 * objects).saturating_mul(uploaded).div_ceil(downloaded.max(1));
         }
     }

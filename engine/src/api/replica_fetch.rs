@@ -236,7 +236,7 @@ fn split_results(
     // The read-ahead does not apply to paced replicas, whose fill objects are larger than the others.
     let unpaced = || results.iter().filter(|result| !result.is_paced).flat_map(|result| &result.references);
     let raw_bytes = unpaced().map(|slice| u64::from(slice.raw_length)).sum();
-    if results.iter().any(|result| result.is_paced) {
+    if results.iter().any(|result| result.is_paced && !result.references.is_empty()) {
         session.read_ahead.on_referenced(&referenced_objects(unpaced()), raw_bytes);
     } else {
         session.read_ahead.on_referenced(&wal_response.objects, raw_bytes);
@@ -274,8 +274,7 @@ fn split_results(
 fn referenced_objects<'a>(slices: impl Iterator<Item = &'a IndexedSlice>) -> Vec<ReferencedObject> {
     let mut objects: BTreeMap<ObjectReference, ReferencedObject> = BTreeMap::new();
     for &IndexedSlice { object, start, end, .. } in slices {
-        let first = || ReferencedObject { object, get_start: start, get_end: end, excluded: Vec::new() };
-        let referenced = objects.entry(object).or_insert_with(first);
+        let referenced = objects.entry(object).or_insert(ReferencedObject { object, get_start: start, get_end: end });
         referenced.get_start = referenced.get_start.min(start);
         referenced.get_end = referenced.get_end.max(end);
     }

@@ -25,7 +25,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
 
 use crate::limits::RESPONSE_OBJECTS_MAX;
 use crate::wal::index_set::IndexSet;
-use crate::wal::reference::{REFERENCE_LENGTH_MIN, ReferencedObject};
+use crate::wal::reference::{REFERENCE_LENGTH, ReferencedObject};
 
 /// The upper bound of `num.replica.fetchers`.
 pub const FETCHERS_MAX: u8 = 16;
@@ -119,8 +119,8 @@ pub struct WalResponse {
     pub objects: Vec<ReferencedObject>,
     /// The partitions that take their slices from `objects`. They may be missing records if a download fails.
     pub referenced: IndexSet,
-    /// Those of them that are far behind, in ascending index order, each with the offset after its referenced slices.
-    /// The objects of the other partitions may have later slices, which the follower could not append for a long time.
+    /// The referenced partitions that are far behind, in ascending index order, each with the offset at which its
+    /// referenced slices end. The follower ignores their later slices in `objects`, which it could not append yet.
     pub lagging: Vec<(u32, Offset)>,
     /// The watermark updates, in ascending index order.
     pub updates: Vec<WatermarkUpdate>,
@@ -197,7 +197,7 @@ impl WalResponse {
     /// Encodes the value of the tagged field, without the tag number and length.
     pub fn encode(&self) -> Bytes {
         assert!(self.objects.len() <= RESPONSE_OBJECTS_MAX, "too many object references in one response");
-        let mut out = Vec::with_capacity(16 + self.objects.len() * REFERENCE_LENGTH_MIN + self.updates.len() * 2);
+        let mut out = Vec::with_capacity(16 + self.objects.len() * REFERENCE_LENGTH + self.updates.len() * 2);
         VERSION.put(&mut out);
         self.mode.put(&mut out);
         put_varint_count(self.objects.len(), &mut out);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     fn response() -> WalResponse {
-        let object = |sequence, excluded: &[u32]| ReferencedObject {
+        let object = |sequence| ReferencedObject {
             object: ObjectReference {
                 bucket: 1,
                 broker: BrokerId::new(2),
@@ -309,7 +309,6 @@ mod tests {
             },
             get_start: 1000,
             get_end: 4000,
-            excluded: excluded.to_vec(),
         };
         let updates = |index, high_watermark, log_start| WatermarkUpdate {
             index,
@@ -318,7 +317,7 @@ mod tests {
         };
         WalResponse {
             mode: ResponseMode::References,
-            objects: vec![object(5, &[]), object(6, &[0, 3])],
+            objects: vec![object(5), object(6)],
             referenced: [0, 1, 2, 7].into_iter().collect(),
             lagging: vec![(7, Offset::new(300))],
             updates: vec![updates(1, 5, 0), updates(4, 0, 7), updates(5, i64::MAX, i64::MAX)],
@@ -340,11 +339,11 @@ mod tests {
     }
 
     #[test]
-    fn reference_without_exclusions_is_42_bytes() {
+    fn reference_has_a_fixed_length() {
         let mut one = response();
         one.objects.truncate(1);
         let none = WalResponse { objects: Vec::new(), ..one.clone() };
-        assert_eq!(one.encode().len() - none.encode().len(), REFERENCE_LENGTH_MIN);
+        assert_eq!(one.encode().len() - none.encode().len(), REFERENCE_LENGTH);
         assert_eq!(WalResponse::decode(&none.encode()), Ok(none));
     }
 

@@ -174,16 +174,15 @@ impl SelectedSlices {
     }
 }
 
-/// Validates the bytes `0..get_end` of an object and returns every slice that lies entirely within them and is not
-/// excluded.
+/// Validates the bytes `0..get_end` of an object and returns every slice that lies entirely within them.
 pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<SliceBytes>, GetError> {
     select(object, &DownloadedRanges(vec![(0, bytes.clone())]), |_| true)?.open()
 }
 
 /// Selects the slices of a downloaded object that a follower needs, without validating their contents.
 ///
-/// `follower_position` returns the follower's position in a partition, or `None` to skip the partition. Excluded slices
-/// and slices that end after `get_end` are never selected. Those before `get_start` are, if they were downloaded.
+/// `follower_position` returns the follower's position in a partition, or `None` to skip the partition. Slices that
+/// end after `get_end` are never selected. Those before `get_start` are, if they were downloaded.
 ///
 /// # Errors
 /// [`GetError::Incomplete`] if referenced bytes are missing, [`GetError::Head`] if the head is invalid, and
@@ -210,9 +209,7 @@ fn select(
         if header.end > u64::from(object.get_end) {
             break;
         }
-        let excluded = u32::try_from(index).is_ok_and(|number| object.excluded.binary_search(&number).is_ok());
-        if !excluded
-            && wants(&header)
+        if wants(&header)
             && let Some(pieces) = downloaded.pieces(header.start..header.end)
         {
             slices.push((index, header, pieces));

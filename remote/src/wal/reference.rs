@@ -4,17 +4,16 @@
 //! encoding is big-endian, like the Kafka protocol:
 //! ```text
 //! bucket u8 · broker i32 · stream_epoch i64 · sequence u64 · object_length u32 · manifest_length u32 ·
-//! get_start u32 · get_end u32 · manifest_crc32c u32 ·
-//! excluded: count uvarint, u32 each (indexes of slices that are not in the leader's log)
+//! get_start u32 · get_end u32 · manifest_crc32c u32
 //! ```
 //! Decoding guarantees that `get_start..get_end` is not empty and lies after the head and within the object, and that
 //! the bucket index is below `BUCKETS_MAX`.
 
-use sakia_protocol::binary::{Binary, Cursor, DecodeError, put_varint_count};
+use sakia_protocol::binary::{Binary, Cursor, DecodeError};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
 use crate::key::{KeySpace, ObjectKey, SEQUENCED_BASE, StreamId};
-use crate::limits::{BUCKETS_MAX, EXCLUDED_SLICES_MAX, OBJECT_LENGTH_MAX, OBJECT_SLICES_MAX};
+use crate::limits::{BUCKETS_MAX, OBJECT_LENGTH_MAX, OBJECT_SLICES_MAX};
 use crate::wal::object::{PRELUDE_LENGTH, head_length};
 
 /// Identifies a WAL object and carries the values that are needed to verify its head.
@@ -60,14 +59,12 @@ pub struct ReferencedObject {
     pub get_start: u32,
     /// The end position of the last slice that this follower needs.
     pub get_end: u32,
-    /// The indexes of the slices that the follower must not append, in ascending order.
-    pub excluded: Vec<u32>,
 }
 
 impl ReferencedObject {
     /// Returns a reference to all slices of an object.
     pub fn whole(object: ObjectReference) -> Self {
-        Self { object, get_start: object.head_length(), get_end: object.object_length, excluded: Vec::new() }
+        Self { object, get_start: object.head_length(), get_end: object.object_length }
     }
 
     /// Returns the length of the head and of the range with the follower's slices.
@@ -76,13 +73,11 @@ impl ReferencedObject {
     }
 }
 
-/// The encoded length of a reference without excluded slices.
-pub const REFERENCE_LENGTH_MIN: usize = 42;
+/// The encoded length of a reference in bytes.
+pub const REFERENCE_LENGTH: usize = 41;
 
 impl Binary for ReferencedObject {
     fn put(&self, out: &mut Vec<u8>) {
-        assert!(self.excluded.len() <= EXCLUDED_SLICES_MAX, "too many excluded slices");
-        assert!(self.excluded.is_sorted(), "excluded slices must be sorted");
         assert!(self.get_start >= self.object.head_length(), "the referenced range must lie after the head");
         assert!(self.get_end > self.get_start, "the referenced range must include at least one slice");
         assert!(self.get_end <= self.object.object_length, "the referenced range must lie within the object");
@@ -95,10 +90,6 @@ impl Binary for ReferencedObject {
         self.get_start.put(out);
         self.get_end.put(out);
         self.object.manifest_crc32c.put(out);
-        put_varint_count(self.excluded.len(), out);
-        for slice in &self.excluded {
-            slice.put(out);
-        }
     }
 
     fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
@@ -125,10 +116,6 @@ impl Binary for ReferencedObject {
         if get_start < object.head_length() || get_end <= get_start || get_end > object_length {
             return Err(DecodeError::Invalid("referenced range"));
         }
-        let excluded = (0..input.varint_count()?).map(|_| input.read()).collect::<Result<Vec<u32>, _>>()?;
-        if excluded.len() > EXCLUDED_SLICES_MAX || !excluded.is_sorted() {
-            return Err(DecodeError::Invalid("excluded slices"));
-        }
-        Ok(Self { object, get_start, get_end, excluded })
+        Ok(Self { object, get_start, get_end })
     }
 }

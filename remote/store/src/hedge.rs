@@ -44,7 +44,7 @@ impl HedgePolicy {
         Self { percent_max, latencies: VecDeque::new(), since_refresh: 0, delay: None, tokens: 0 }
     }
 
-    /// Allows a burst of hedges from the start, which wait for `delay` until enough latencies are known.
+    /// Starts with a full budget, and hedges after `delay` until enough latencies are known.
     #[must_use]
     pub fn with_initial_delay(self, delay: Duration) -> Self {
         Self { delay: Some(delay), tokens: BURST * 100, ..self }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sakia_io::{Task, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
-use sakia_replication::read_ahead::DIRECT_PERIODS;
+use sakia_replication::catch_up::DIRECT_PERIODS;
 
 use super::{Fetcher, FetcherContext, fetch_loop};
 use crate::shard::fetcher_updates::FetcherMessage;

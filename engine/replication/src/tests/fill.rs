@@ -32,43 +32,56 @@ fn replica_that_cannot_skip_proceeds_after_a_timeout_that_runs_only_while_it_fet
     assert_eq!((60_100..80_000).step_by(100).find(|now| check(*now) == FillStart::Proceed), Some(69_000));
 }
 
-/// Returns the size of the window in each of six periods. In each, the replica copies `copied_percent` of its window
-/// while the leader appends `appended_objects` times the size of a fill object.
-fn windows(memory_objects: Option<usize>, appended_objects: u64, copied_percent: i64) -> [i64; 6] {
+/// Returns the size of the window in each period. In each, the replica copies its window, but at most
+/// `copied_max` objects, while the leader appends `appended_objects` times the size of a fill object.
+fn windows<const N: usize>(memory_objects: Option<usize>, appended_objects: u64, copied_max: [i64; N]) -> [i64; N] {
     let case = Case::new(1_000_000);
     let object_bytes = u32::try_from(FILL_OBJECT_BYTES).unwrap();
     let mut fill = ReplicaFill::new(OTHER);
     assert_eq!(fill.check_start(&fetch(OTHER, (1, 1), 0), || Some(at(0)), ms(0)), FillStart::Proceed);
     let mut copied = 0;
-    let mut uploaded = 0;
-    [0, 1, 2, 3, 4, 5].map(|period| {
+    let mut periods = 0..;
+    copied_max.map(|copied_max| {
+        let period = periods.next().unwrap();
         let context = case.context(period * 5000);
         let _ = fill.plan(&fetch(OTHER, (1, 1), copied), context, &mut ResponseBudget::new(1 << 20));
         let memory_bytes = memory_objects.map(|objects| objects * FILL_OBJECT_BYTES);
         fill.keep_pace(period * appended_objects * u64::from(object_bytes), memory_bytes, FALLBACK, context.now);
+        let mut uploaded = copied;
         while let Some(from) = fill.next_upload(at(1_000_000)) {
             uploaded = from.get() + 1;
             fill.on_upload_started(from..at(uploaded));
             fill.on_uploaded(IndexedSlice { raw_length: object_bytes, ..slice(1, from.get(), uploaded) });
         }
         let window = uploaded - copied;
-        copied += window * copied_percent / 100;
+        copied += window.min(copied_max);
         window
     })
 }
 
 #[test]
 fn window_grows_until_the_replica_gains_and_direct_replication_follows_if_it_cannot() {
-    assert_eq!(windows(Some(1000), 30, 100), [16, 32, 64, 64, 64, 64]);
-    assert_eq!(windows(Some(40), 30, 100), [16, 32, 40, 40, 40, 40]);
-    assert_eq!(windows(Some(32), 30, 100), [16, 32, 32, 32, 0, 0]);
+    assert_eq!(windows(Some(1000), 30, [100; 6]), [16, 32, 64, 64, 64, 64]);
+    assert_eq!(windows(Some(40), 30, [100; 6]), [16, 32, 40, 40, 40, 40]);
+    assert_eq!(windows(Some(32), 30, [100; 6]), [16, 32, 32, 32, 0, 0]);
+}
+
+#[test]
+fn window_stops_growing_if_bandwidth_limits_the_replica() {
+    assert_eq!(windows(Some(1000), 30, [36; 6]), [16, 32, 64, 64, 64, 64]);
+    assert_eq!(windows(Some(1000), 30, [24; 9]), [16, 32, 64, 64, 64, 0, 0, 64, 64]);
+}
+
+#[test]
+fn window_grows_again_when_the_bucket_becomes_slower() {
+    assert_eq!(windows(Some(1000), 20, [16, 32, 18, 36]), [16, 32, 32, 64]);
 }
 
 #[test]
 fn window_stays_small_if_the_replica_is_throttled_or_does_not_use_it() {
-    assert_eq!(windows(None, 30, 100), [16; 6]);
-    assert_eq!(windows(Some(1000), 30, 50), [16; 6]);
-    assert_eq!(windows(Some(16), 30, 50), [16; 6]);
+    assert_eq!(windows(None, 30, [100; 6]), [16; 6]);
+    assert_eq!(windows(Some(1000), 30, [8; 6]), [16; 6]);
+    assert_eq!(windows(Some(16), 30, [8; 6]), [16; 6]);
 }
 
 /// Returns a leader with 100 records and an out-of-sync follower that first fetches at time 0 and reaches those

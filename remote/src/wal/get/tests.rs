@@ -52,9 +52,9 @@ fn slices_share_the_download_buffer() {
 }
 
 #[test]
-fn skips_excluded_and_unneeded_slices() {
+fn skips_unneeded_slices() {
     let object = sample();
-    let mut referenced = referenced(&object, 3);
+    let referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
     let from =
         |offset, epoch| FollowerPosition { from: Offset::new(offset), until: None, epoch: LeaderEpoch::new(epoch) };
@@ -71,8 +71,6 @@ fn skips_excluded_and_unneeded_slices() {
         select_slices(&referenced, &downloaded, position).expect("valid").headers().count() == 1
     };
     assert_eq!([slices[0].header.base, slices[0].header.next].map(takes_slice), [false, true]);
-    referenced.excluded = vec![0, 2];
-    assert_eq!(open_object(&referenced, &bytes).expect("valid")[0].header.key, key(2, 1));
 }
 
 #[test]
