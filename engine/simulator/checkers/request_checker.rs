@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -28,9 +29,13 @@ const CHECKED_PURPOSES: [Purpose; 4] = [Purpose::Wal, Purpose::Follower, Purpose
 /// The host that has sent a request, and its purpose and verb.
 type RequestKind = (String, Purpose, Verb);
 
-/// The requests of all brokers since the last check.
 #[derive(Clone, Default)]
-pub struct RequestChecker(Arc<Mutex<BTreeMap<RequestKind, Requests>>>);
+pub struct RequestChecker {
+    /// The requests of all brokers since the last check.
+    requests: Arc<Mutex<BTreeMap<RequestKind, Requests>>>,
+    /// Whether a WAL stream may have a gap.
+    has_failed_upload: Arc<AtomicBool>,
+}
 
 #[derive(Default)]
 struct Requests {
@@ -46,12 +51,12 @@ impl RequestChecker {
 
     /// Forgets the requests since the last check.
     pub fn reset(&self) {
-        self.0.lock().expect("lock is not poisoned").clear();
+        self.requests.lock().expect("lock is not poisoned").clear();
     }
 
     /// Checks the requests since the last check.
     pub fn check(&self) {
-        let requests = std::mem::take(&mut *self.0.lock().expect("lock is not poisoned"));
+        let requests = std::mem::take(&mut *self.requests.lock().expect("lock is not poisoned"));
         for ((host, purpose, verb), Requests { count, objects }) in requests {
             let objects = objects.len();
             info!(host, ?purpose, ?verb, count, objects, "store requests since the previous step");
@@ -59,19 +64,23 @@ impl RequestChecker {
                 coverage::on_check(Check::RequestsPerObject);
             }
             assert!(
-                count <= requests_per_object_max(purpose) * objects + EXTRA_REQUESTS_MAX,
+                count <= self.requests_per_object_max(purpose) * objects + EXTRA_REQUESTS_MAX,
                 "too many store requests per object: {host} sent {count} of type {verb:?} for {objects} objects, for \
                  the purpose {purpose:?}"
             );
         }
     }
-}
 
-/// Returns the average number of requests per object that is allowed.
-fn requests_per_object_max(purpose: Purpose) -> usize {
-    // Recovery reads the head of an object, and its slices for the replay and for the backfill. A follower needs one
-    // GET, and a second one for the partitions that start to catch up later.
-    if purpose == Purpose::Follower { 2 } else { 3 }
+    /// Returns the average number of requests per object that is allowed.
+    fn requests_per_object_max(&self, purpose: Purpose) -> usize {
+        match purpose {
+            // A follower needs one GET, and a second one for the partitions that start to catch up later.
+            Purpose::Follower if !self.has_failed_upload.load(Ordering::Relaxed) => 2,
+            // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
+            // head of an object, and its slices for the replay and for the backfill.
+            _ => 3,
+        }
+    }
 }
 
 struct ObservedStore {
@@ -87,14 +96,17 @@ impl ObservedStore {
             return request;
         }
         let checker = self.checker.clone();
+        let is_upload = self.purpose == Purpose::Wal && verb == Verb::Put;
         let kind = (self.host.clone(), self.purpose, verb);
         Box::pin(async move {
             let response = request.await;
             if matches!(response, Ok(_) | Err(StoreError::NotFound)) {
-                let mut all = checker.0.lock().expect("lock is not poisoned");
+                let mut all = checker.requests.lock().expect("lock is not poisoned");
                 let requests = all.entry(kind).or_default();
                 requests.count += 1;
                 requests.objects.insert(key);
+            } else if is_upload {
+                checker.has_failed_upload.store(true, Ordering::Relaxed);
             }
             response
         })

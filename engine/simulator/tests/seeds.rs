@@ -41,10 +41,28 @@ use crate::tests::failover::failover_matrix;
 /// network delivers a request with `acks=0` after its relay has stopped. In seed 8521, a broker stops itself and then
 /// recovers a transaction marker above its high watermark. In seed 30046, a new leader replays three WAL epochs of one
 /// stream. In seed 30354, a relay returns soon after it has rejected a batch. In seed 50038, a retry is acknowledged
-/// after its batch has been tiered. In seed 15828599, a backfill begins and is discarded between two checks.
+/// after its batch has been tiered. In seed 15828599, a backfill begins and is discarded between two checks. In
+/// seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times.
 const REGRESSION_SEEDS: &[u64] = &[
-    14, 54, 67, 773, 4190, 8521, 30_046, 30_354, 50_038, 100_290, 101_653, 600_981, 601_629, 810_147, 900_766, 900_957,
-    903_243, 15_828_599,
+    14,
+    54,
+    67,
+    773,
+    4190,
+    8521,
+    30_046,
+    30_354,
+    50_038,
+    100_290,
+    101_653,
+    600_981,
+    601_629,
+    810_147,
+    900_766,
+    900_957,
+    903_243,
+    15_828_599,
+    3_471_683_279,
 ];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
