@@ -104,6 +104,8 @@ struct Recording {
     checks: BTreeSet<Check>,
     /// The metrics of every process that was started.
     registries: Vec<Registry>,
+    /// The scrapes of those metrics, in the Prometheus format.
+    scrapes: String,
 }
 
 thread_local! {
@@ -129,19 +131,26 @@ pub fn on_process_start(registry: &Registry) {
     });
 }
 
+/// Records the current values of the metrics. The series of a topic disappear when its brokers stop.
+pub fn scrape_metrics() {
+    let is_evidence = |name: &str| ROWS.iter().any(|(_, it)| matches!(it, Evidence::Metric(metric) if *metric == name));
+    RECORDING.with_borrow_mut(|recording| {
+        let Some(recording) = recording else { return };
+        for registry in &recording.registries {
+            let mut scrape = registry.scrape_selected(sakia_metrics::Format::Prometheus, is_evidence);
+            while scrape.write(&mut recording.scrapes) {}
+        }
+    });
+}
+
 /// Calls `run`, and returns the names of the rows that it has reached.
 pub fn measure(run: impl FnOnce()) -> Vec<&'static str> {
     RECORDING.set(Some(Recording::default()));
     let messages = trace::capture_node_log(run);
-    let Recording { checks, registries } = RECORDING.take().expect("the recording was started");
-    let mut page = String::new();
-    let is_evidence = |name: &str| ROWS.iter().any(|(_, it)| matches!(it, Evidence::Metric(metric) if *metric == name));
-    for registry in &registries {
-        let mut scrape = registry.scrape_selected(sakia_metrics::Format::Prometheus, is_evidence);
-        while scrape.write(&mut page) {}
-    }
+    scrape_metrics();
+    let Recording { checks, scrapes, .. } = RECORDING.take().expect("the recording was started");
     // Every broker deletes an object when it probes its bucket.
-    let samples = sakia_metrics::samples(&page).filter(|sample| sample.label("purpose") != "probe");
+    let samples = sakia_metrics::samples(&scrapes).filter(|sample| sample.label("purpose") != "probe");
     let counted: BTreeSet<&str> = samples.filter(|sample| sample.value > 0.0).map(|sample| sample.family).collect();
     let is_reached = |evidence: &Evidence| match evidence {
         Evidence::Check(check) => checks.contains(check),

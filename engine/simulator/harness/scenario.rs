@@ -15,6 +15,7 @@ use tracing::info;
 
 use crate::checkers::checks;
 use crate::checkers::compaction_checker;
+use crate::checkers::coverage;
 use crate::checkers::durability_checker::DurabilityChecker;
 use crate::checkers::history::{Acks, CleanupPolicy, History, Retention, TopicPartition};
 use crate::checkers::pause_checker::PauseChecker;
@@ -382,6 +383,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     if scenario.steps.iter().any(|(_, step)| matches!(step, Step::WriteOddTimestamps(_))) {
         odd_timestamps::check(&run.cluster);
     }
+    coverage::scrape_metrics();
     run
 }
 
