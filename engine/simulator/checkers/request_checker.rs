@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -33,8 +32,8 @@ type RequestKind = (String, Purpose, Verb);
 pub struct RequestChecker {
     /// The requests of all brokers since the last check.
     requests: Arc<Mutex<BTreeMap<RequestKind, Requests>>>,
-    /// Whether a WAL stream may have a gap.
-    has_failed_upload: Arc<AtomicBool>,
+    /// The WAL objects whose PUT has failed and has not succeeded since. Each one is a gap in its stream.
+    missing_objects: Arc<Mutex<BTreeSet<ObjectKey>>>,
 }
 
 #[derive(Default)]
@@ -73,9 +72,10 @@ impl RequestChecker {
 
     /// Returns the average number of requests per object that is allowed.
     fn requests_per_object_max(&self, purpose: Purpose) -> usize {
+        let has_gap = !self.missing_objects.lock().expect("lock is not poisoned").is_empty();
         match purpose {
             // A follower needs one GET, and a second one for the partitions that start to catch up later.
-            Purpose::Follower if !self.has_failed_upload.load(Ordering::Relaxed) => 2,
+            Purpose::Follower if !has_gap => 2,
             // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
             // head of an object, and its slices for the replay and for the backfill.
             _ => 3,
@@ -100,13 +100,19 @@ impl ObservedStore {
         let kind = (self.host.clone(), self.purpose, verb);
         Box::pin(async move {
             let response = request.await;
+            if is_upload {
+                let mut missing_objects = checker.missing_objects.lock().expect("lock is not poisoned");
+                if response.is_ok() {
+                    missing_objects.remove(&key);
+                } else {
+                    missing_objects.insert(key.clone());
+                }
+            }
             if matches!(response, Ok(_) | Err(StoreError::NotFound)) {
                 let mut all = checker.requests.lock().expect("lock is not poisoned");
                 let requests = all.entry(kind).or_default();
                 requests.count += 1;
                 requests.objects.insert(key);
-            } else if is_upload {
-                checker.has_failed_upload.store(true, Ordering::Relaxed);
             }
             response
         })
