@@ -6,7 +6,7 @@
 /// A follower falls back after this many consecutive periods in which it has not gained and its window cannot grow.
 pub(crate) const PERIODS_WITHOUT_GAIN_MAX: u32 = 3;
 
-/// It then uses direct replication for this many times `remote.wal.fallback.after.ms`.
+/// The length of a fallback to direct replication, as a multiple of `remote.wal.fallback.after.ms`.
 pub const DIRECT_PERIODS: u32 = 10;
 
 /// How much a follower has reduced its lag during one period.
@@ -14,6 +14,7 @@ pub const DIRECT_PERIODS: u32 = 10;
 pub(crate) enum Gain {
     /// At this rate, catching up would take more than eight times as long as the outage.
     Negligible,
+    /// At this rate, catching up takes two to eight times as long as the outage.
     Slow,
     /// At this rate, catching up takes at most twice as long as the outage.
     Sufficient,

@@ -78,8 +78,8 @@ pub struct ReplicaFill {
     ranges: VecDeque<FillRange>,
     /// The size of the window. No upload starts while there are this many ranges.
     objects_ahead: usize,
-    /// The bytes that the replica copied in the period before its window was last doubled. It is 0 if that no longer
-    /// says whether another doubling would help.
+    /// The bytes that the replica copied in the period before its window was last doubled. The window doubles again
+    /// only if the replica now copies a quarter more. A sufficient gain or a smaller window resets this to 0.
     copied_before_doubling: u64,
     /// `None` while the replica is throttled or uses direct replication.
     period: Option<PacePeriod>,

@@ -32,8 +32,10 @@ fn replica_that_cannot_skip_proceeds_after_a_timeout_that_runs_only_while_it_fet
     assert_eq!((60_100..80_000).step_by(100).find(|now| check(*now) == FillStart::Proceed), Some(69_000));
 }
 
-/// Returns the size of the window in each period. In each, the replica copies its window, but at most
-/// `copied_max` objects, while the leader appends `appended_objects` times the size of a fill object.
+/// Runs one period for each element of `copied_max`, and returns the size of the window in each period.
+///
+/// In a period, the leader appends the bytes of `appended_objects` fill objects. The replica copies the objects of its
+/// window, up to that period's element of `copied_max`.
 fn windows<const N: usize>(memory_objects: Option<usize>, appended_objects: u64, copied_max: [i64; N]) -> [i64; N] {
     let case = Case::new(1_000_000);
     let object_bytes = u32::try_from(FILL_OBJECT_BYTES).unwrap();
