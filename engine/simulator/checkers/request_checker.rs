@@ -22,7 +22,7 @@ use crate::checkers::coverage::{self, Check};
 /// Allows for repeated reads of a few objects, such as seals and checkpoints.
 const EXTRA_REQUESTS_MAX: usize = 50;
 
-/// The purposes whose requests grow with the traffic.
+/// The purposes that read or write each object once. Garbage collection repeats its requests at every pass.
 const CHECKED_PURPOSES: [Purpose; 4] = [Purpose::Wal, Purpose::Follower, Purpose::Relay, Purpose::Recovery];
 
 /// The host that has sent a request, and its purpose and verb.
@@ -102,7 +102,7 @@ impl ObservedStore {
             let response = request.await;
             if is_upload {
                 let mut missing_objects = checker.missing_objects.lock().expect("lock is not poisoned");
-                if response.is_ok() {
+                if matches!(response, Ok(_) | Err(StoreError::AlreadyExists)) {
                     missing_objects.remove(&key);
                 } else {
                     missing_objects.insert(key.clone());

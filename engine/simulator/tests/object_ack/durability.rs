@@ -747,5 +747,9 @@ fn delete_records_removes_wal_objects() {
     left.unwrap_or_else(|_| panic!("{} of {written} objects are left", count_sequenced_objects(&cluster)));
     cluster.world.run_for(MINUTE);
     assert!(count_sequenced_objects(&cluster) * 3 > written, "objects above the new log start offset must be kept");
+    // The bill projects the cost of collection to a month, but counts that of recovery only once.
+    let gets = |purpose| cluster.metric("kafka_server_remote_wal_get_requests_total", purpose);
+    assert!(gets("purpose=\"gc\"") * 3 > u64::from_usize(written), "collection reads the head of each object");
+    assert_eq!(gets("purpose=\"recovery\""), 0);
     checks::finish(&mut cluster, &history, &[]);
 }

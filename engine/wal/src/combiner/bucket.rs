@@ -41,9 +41,9 @@ pub(crate) struct Bucket {
     pub gc_store: Rc<dyn ObjectStore>,
     pub probe_store: Rc<dyn ObjectStore>,
     pub keepalive_store: Rc<dyn ObjectStore>,
-    /// The objects that recovery has downloaded in the last seconds.
+    /// The objects and checkpoints that were read in the last seconds, mostly by recovery.
     pub recovery_cache: Rc<ObjectCache>,
-    /// Has one unit for each byte that recovery is downloading.
+    /// Has one unit for each byte that recovery or garbage collection is downloading.
     pub recovery_downloads: Rc<Semaphore>,
     pub recent_heads: RefCell<RecentHeads>,
     /// The time of the last successful upload or download.

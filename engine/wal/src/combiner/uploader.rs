@@ -82,7 +82,7 @@ impl Uploader {
         info!(url = bucket.handle.url(), prefix = space.stream_prefix(stream), "opened WAL stream");
         // With several buckets, `bucket_failover` places the sequenced stream.
         if self.context.buckets.len() == 1 {
-            let location = StreamLocation { bucket: bucket.clone(), space: space.clone(), id: stream };
+            let location = StreamLocation::for_maintenance(bucket.clone(), space.clone(), stream);
             self.sequenced.open(location, incarnation);
         }
         self.plain.open(bucket.clone(), space.clone(), stream);

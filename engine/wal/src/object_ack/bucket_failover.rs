@@ -162,7 +162,7 @@ impl BucketFailover {
 
     fn open(&self, position: usize, id: StreamId) {
         let bucket = self.buckets[position].clone();
-        let location = StreamLocation { bucket, space: self.registration.space.clone(), id };
+        let location = StreamLocation::for_maintenance(bucket, self.registration.space.clone(), id);
         info!(url = location.bucket.handle.url(), prefix = location.prefix(), "opened sequenced WAL stream");
         self.stream.open(location, self.registration.incarnation);
     }

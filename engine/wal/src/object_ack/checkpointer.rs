@@ -106,7 +106,7 @@ impl Checkpointer {
             // A slow link may never upload a large checkpoint in time, and garbage collection depends on checkpoints.
             merge_log_states(&mut contents.logs, CheckpointLogStates::new(), OBJECT_BYTES_MAX);
         }
-        let StreamLocation { bucket, space, id } = &checkpoint.location;
+        let StreamLocation { bucket, space, id, .. } = &checkpoint.location;
         let bytes = blocking(move || encode(&contents)).await;
         let length = bytes.len();
         checkpoint.location.put_checkpoint(checkpoint.covers, bytes).await?;

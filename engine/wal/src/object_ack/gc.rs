@@ -203,7 +203,7 @@ impl SequencedGc {
             }
             // A pass handles only the first page of each stream, because one needed object retains all later ones.
             after = Some(ObjectKey::after_prefix(&space.sequenced_prefix(id)));
-            let stream = StreamLocation { bucket: bucket.clone(), space: space.clone(), id };
+            let stream = StreamLocation::for_maintenance(bucket.clone(), space.clone(), id);
             if self.sequenced.is_writing_to(&stream) {
                 continue;
             }
@@ -217,7 +217,7 @@ impl SequencedGc {
     /// Deletes the unneeded objects at the start of a closed stream and returns their count. Once the stream has no
     /// data left, its seals and checkpoints are deleted after [`SEAL_RETENTION`].
     async fn collect_page(&self, stream: &StreamLocation, page: &Listing) -> Result<usize, GcError> {
-        let StreamLocation { bucket, space, id } = stream;
+        let StreamLocation { bucket, space, id, .. } = stream;
         let is_in_stream = |object: &&ListedObject| space.parse_sequenced_stream(&object.key) == Some(*id);
         let objects: Vec<&ListedObject> = page.objects.iter().filter(is_in_stream).collect();
         let parse = |object: &&ListedObject| Some((space.parse_sequenced(*id, &object.key)?, object.length));
@@ -334,7 +334,8 @@ impl SequencedGc {
 /// succeeded but its response was lost.
 async fn read_slices(stream: StreamLocation, number: u64, length: u64) -> Result<Option<ObjectSlices>, GcError> {
     let key = stream.object_key(number);
-    let read = read_object_head(&stream.bucket, &key, length, now() + READ_TIMEOUT, |head| ObjectSlices {
+    let deadline = now() + READ_TIMEOUT;
+    let read = read_object_head(&stream.bucket, &*stream.read_store, &key, length, deadline, |head| ObjectSlices {
         stream: stream.id,
         metadata_index: head.metadata_index(),
         end_offsets: head.slices().map(|slice| (slice.key, slice.next)).collect(),

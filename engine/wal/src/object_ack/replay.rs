@@ -75,7 +75,7 @@ impl StreamKey {
 
     pub(super) fn locate(self, context: &CombinerContext) -> Result<StreamLocation, WalReadError> {
         let bucket = context.bucket(self.bucket)?.clone();
-        Ok(StreamLocation { bucket, space: context.space_of(self.incarnation), id: self.id })
+        Ok(StreamLocation::for_recovery(bucket, context.space_of(self.incarnation), self.id))
     }
 }
 
@@ -435,7 +435,7 @@ impl StreamLocation {
     pub(super) async fn verify_bucket(&self) -> Result<(), WalReadError> {
         let key = self.space.label();
         let get = async || {
-            let label = self.bucket.recovery_store.get(&key, 0..LABEL_LENGTH).await;
+            let label = self.read_store.get(&key, 0..LABEL_LENGTH).await;
             label.inspect_err(|error| self.bucket.handle.report_failure(error))
         };
         let label = with_retries(request_deadline(), get).await;
@@ -446,7 +446,7 @@ impl StreamLocation {
     }
 
     /// Reads the heads of `entries` from newest to oldest, and removes WAL epochs from `pending` as they complete.
-    /// Returns the number of heads read.
+    /// Returns the number of heads read. These reads always count as recovery.
     async fn read_heads(
         &self,
         entries: Vec<StreamEntry>,
@@ -518,7 +518,7 @@ impl StreamLocation {
     pub(super) async fn find_latest_checkpoint(&self) -> Result<Option<(u64, Checkpoint)>, WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
         let mut checkpoints = Vec::new();
-        let mut pages = Pages::new(&*self.bucket.recovery_store, &prefix);
+        let mut pages = Pages::new(&*self.read_store, &prefix);
         // The deletion of an old checkpoint is not retried, so there may be several pages of them.
         while let Some(page) = with_retries(request_deadline(), async || pages.next().await).await? {
             checkpoints.extend(page);
@@ -566,7 +566,7 @@ impl StreamLocation {
     ) -> Result<Vec<Bytes>, WalReadError> {
         let parts = (0..*length).step_by(OBJECT_BYTES_MAX).map(|start| {
             let end = (start + u64::from_usize(OBJECT_BYTES_MAX)).min(*length);
-            download(&self.bucket, key, start..end, request_deadline())
+            download(&self.bucket, &*self.read_store, key, start..end, request_deadline())
         });
         let parts: Result<Vec<Bytes>, StoreError> = join_all(parts).await.into_iter().collect();
         parts.map_err(|error| WalReadError::Read { key: key.clone(), error })
@@ -610,8 +610,7 @@ impl StreamLocation {
     async fn list_page(&self, from: u64) -> Result<(Vec<StreamEntry>, More), WalReadError> {
         let prefix = self.prefix();
         let after = from.checked_sub(1).map(|previous| self.object_key(previous));
-        let page =
-            with_retries(request_deadline(), || self.bucket.recovery_store.list(&prefix, after.as_ref())).await?;
+        let page = with_retries(request_deadline(), || self.read_store.list(&prefix, after.as_ref())).await?;
         let entries = page.objects.iter().filter_map(|object| {
             Some(StreamEntry { number: self.space.parse_sequenced(self.id, &object.key)?, length: object.length })
         });
@@ -801,7 +800,7 @@ mod tests {
         let test = async move {
             let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
-            let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
+            let stream = StreamLocation::for_recovery(client, KeySpace::new("p", "i"), id);
             assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
             for covers in 1..=2100 {
                 bucket.overwrite(&stream.space.checkpoint(id, covers), encode(&Checkpoint::default()));
@@ -818,14 +817,14 @@ mod tests {
         let test = async move {
             let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
-            let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
+            let stream = StreamLocation::for_recovery(client, KeySpace::new("p", "i"), id);
             let mut corrupt = encode(&Checkpoint::default()).to_vec();
             corrupt[10] ^= 1;
             bucket.overwrite(&stream.space.checkpoint(id, 7), encode(&Checkpoint::default()));
             bucket.overwrite(&stream.space.checkpoint(id, 9), corrupt.clone().into());
             assert_eq!(stream.latest_checkpoint().await, Ok((7, Checkpoint::default())));
             bucket.overwrite(&stream.space.checkpoint(id, 7), corrupt.into());
-            let stream = StreamLocation { bucket: connect(&bucket), ..stream };
+            let stream = StreamLocation::for_recovery(connect(&bucket), stream.space, id);
             assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
         };
         world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
@@ -838,7 +837,7 @@ mod tests {
         let test = async move {
             let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
-            let stream = StreamLocation { bucket: client.clone(), space: KeySpace::new("p", "i"), id };
+            let stream = StreamLocation::for_recovery(client.clone(), KeySpace::new("p", "i"), id);
             bucket.overwrite(&stream.space.checkpoint(id, 7), encode(&Checkpoint::default()));
             bucket.overwrite(&stream.space.checkpoint(id, 9), Bytes::new());
             assert_eq!(stream.latest_checkpoint().await, Ok((7, Checkpoint::default())));

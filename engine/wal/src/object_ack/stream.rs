@@ -32,6 +32,7 @@ use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LastSlice, La
 use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig};
 use sakia_remote::{FrozenObject, ObjectKey, StoreError};
 use sakia_replica::cluster::messages::WalStreamPosition;
+use sakia_store::ObjectStore;
 use sakia_store::upload::{PutError, ResendReason};
 use tracing::{debug, error, warn};
 use usize_cast::{FromUsize, IntoUsize};
@@ -65,11 +66,23 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct StreamLocation {
     pub bucket: Rc<Bucket>,
+    /// The bucket's `recovery_store` or `gc_store`, which decides the purpose under which reads are counted.
+    pub read_store: Rc<dyn ObjectStore>,
     pub space: KeySpace,
     pub id: StreamId,
 }
 
 impl StreamLocation {
+    /// Locates a stream that is read to recover its records.
+    pub fn for_recovery(bucket: Rc<Bucket>, space: KeySpace, id: StreamId) -> Self {
+        Self { read_store: bucket.recovery_store.clone(), bucket, space, id }
+    }
+
+    /// Locates a stream that is read only for its checkpoints and garbage collection, such as a broker's open stream.
+    pub fn for_maintenance(bucket: Rc<Bucket>, space: KeySpace, id: StreamId) -> Self {
+        Self { read_store: bucket.gc_store.clone(), bucket, space, id }
+    }
+
     /// Returns the key of an object. Objects are numbered from 0.
     pub fn object_key(&self, number: u64) -> ObjectKey {
         self.space.wal_object(self.id, SEQUENCED_BASE + number)

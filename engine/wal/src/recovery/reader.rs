@@ -17,6 +17,7 @@ use sakia_remote::wal::get::check_slice;
 use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
 use sakia_store::corruption::CorruptionCheck;
 use usize_cast::{FromUsize, IntoUsize};
 
@@ -76,14 +77,16 @@ pub(crate) enum HeadReadError {
 }
 
 /// Downloads the head of an object whose listed size is `length`, and returns the result of calling `f` with it.
+/// `store` is the bucket's `recovery_store` or `gc_store`.
 pub(crate) async fn read_object_head<T>(
     bucket: &Bucket,
+    store: &dyn ObjectStore,
     key: &ObjectKey,
     length: u64,
     deadline: Instant,
     f: impl Fn(HeadView<'_>) -> T,
 ) -> Result<T, HeadReadError> {
-    Ok(download_head(bucket, key, length, ReadExtent::Head, deadline, f).await?.0)
+    Ok(download_head(bucket, store, key, length, ReadExtent::Head, deadline, f).await?.0)
 }
 
 /// Returns the slices of `partitions` in an object whose listed size is `length`, or why they are lost.
@@ -106,8 +109,8 @@ pub(crate) async fn find_slices(
     }
     let reservation = if extent == ReadExtent::Head { None } else { cache.reserve(length) };
     let extent = if reservation.is_some() { ReadExtent::Whole } else { extent };
-    match download_head(bucket, key, length, extent, now() + READ_TIMEOUT, |head| filter_slices(head, partitions)).await
-    {
+    let filter = |head: HeadView<'_>| filter_slices(head, partitions);
+    match download_head(bucket, &*bucket.recovery_store, key, length, extent, now() + READ_TIMEOUT, filter).await {
         Ok((slices, bytes)) => {
             if let Some(reservation) = reservation {
                 cache.insert(key.clone(), bytes.clone(), reservation);
@@ -123,6 +126,7 @@ pub(crate) async fn find_slices(
 /// Like [`read_object_head`], but also returns the bytes that were downloaded.
 async fn download_head<T>(
     bucket: &Bucket,
+    store: &dyn ObjectStore,
     key: &ObjectKey,
     length: u64,
     extent: ReadExtent,
@@ -132,7 +136,7 @@ async fn download_head<T>(
     let mut head_length = if extent == ReadExtent::Whole { length } else { HEAD_BYTES.min(length) };
     let mut corruption = CorruptionCheck::default();
     loop {
-        let bytes = match download(bucket, key, 0..head_length, deadline).await {
+        let bytes = match download(bucket, store, key, 0..head_length, deadline).await {
             Ok(bytes) => bytes,
             Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => return Err(HeadReadError::NotFound),
             Err(error) => return Err(HeadReadError::Store(error)),
@@ -168,7 +172,7 @@ pub(crate) async fn read_slices(
     let downloaded = downloaded.or_else(|| bucket.recovery_cache.get(key));
     let bytes = match downloaded.filter(|bytes| u64::from_usize(bytes.len()) >= span.end) {
         Some(bytes) => Ok(bytes.slice(span.start.into_usize()..)),
-        None => download(bucket, key, span.clone(), now() + READ_TIMEOUT).await,
+        None => download(bucket, &*bucket.recovery_store, key, span.clone(), now() + READ_TIMEOUT).await,
     };
     let valid: Vec<Option<Bytes>> = match bytes {
         Ok(bytes) => {
@@ -206,7 +210,7 @@ async fn read_slice(bucket: &Bucket, slice: &LocatedSlice, deadline: Instant) ->
     let LocatedSlice { number, header, .. } = *slice;
     let mut corruption = CorruptionCheck::default();
     loop {
-        let result = download(bucket, key, header.start..header.end, deadline).await;
+        let result = download(bucket, &*bucket.recovery_store, key, header.start..header.end, deadline).await;
         let bytes = result.map_err(|error| slice_error(key, error))?;
         let unchecked = bytes.clone();
         match blocking(move || check_slice(number, header, unchecked)).await {
@@ -226,9 +230,11 @@ pub(crate) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<TopicIdPar
     head.slices().enumerate().filter(|(_, slice)| partitions.contains(&slice.key)).collect()
 }
 
-/// Sends a GET with retries. The time for which it waits for other downloads does not count towards `deadline`.
+/// Sends a GET with retries through `store`, which is the bucket's `recovery_store` or `gc_store`. The time for which
+/// it waits for other downloads does not count towards `deadline`.
 pub(crate) async fn download(
     bucket: &Bucket,
+    store: &dyn ObjectStore,
     key: &ObjectKey,
     range: Range<u64>,
     deadline: Instant,
@@ -236,7 +242,7 @@ pub(crate) async fn download(
     let remaining = deadline - now();
     let length = (range.end - range.start).into_usize();
     let _permit = bucket.recovery_downloads.acquire(length, length).await;
-    with_retries(now() + remaining, || bucket.recovery_store.get(key, range.clone())).await
+    with_retries(now() + remaining, || store.get(key, range.clone())).await
 }
 
 /// Repeats a request with exponential backoff until it succeeds, the data turns out not to exist, or `deadline` is
@@ -294,6 +300,11 @@ mod tests {
         spawn(TaskPriority::Background, stop_corrupting).detach();
     }
 
+    async fn read_sequence(bucket: &Bucket, key: &ObjectKey, length: u64) -> Result<u64, HeadReadError> {
+        let deadline = now() + READ_TIMEOUT;
+        read_object_head(bucket, &*bucket.recovery_store, key, length, deadline, |head| head.sequence()).await
+    }
+
     #[test]
     fn retries_back_off_exponentially() {
         let world = World::new(1);
@@ -323,7 +334,7 @@ mod tests {
             let (object, _) = object();
             bucket.overwrite(object.key(), Bytes::new());
             let client = connect(&bucket);
-            let head = read_object_head(&client, object.key(), 0, now() + READ_TIMEOUT, |head| head.sequence()).await;
+            let head = read_sequence(&client, object.key(), 0).await;
             assert!(matches!(head, Err(HeadReadError::Corrupt(_))), "{head:?}");
         };
         world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
@@ -341,7 +352,7 @@ mod tests {
                 let length = u64::from(object.reference().object_length);
                 let deadline = now() + READ_TIMEOUT;
                 corrupt_next_get(&bucket);
-                let head = read_object_head(&client, object.key(), length, deadline, |head| head.sequence()).await;
+                let head = read_sequence(&client, object.key(), length).await;
                 assert_eq!(head.expect("the stored object is intact"), 7, "seed {seed}");
                 sleep(Duration::from_millis(4)).await;
                 corrupt_next_get(&bucket);
@@ -364,7 +375,7 @@ mod tests {
             let client = connect(&bucket);
             let length = u64::from(object.reference().head_length());
             let deadline = now() + READ_TIMEOUT;
-            let head = read_object_head(&client, object.key(), length, deadline, |head| head.sequence()).await;
+            let head = read_sequence(&client, object.key(), length).await;
             assert!(matches!(head, Err(HeadReadError::Store(_))), "{head:?}");
             let location = ObjectLocation { bucket: 0, key: object.key().clone() };
             let located = LocatedSlice { object: location, number: 0, header: object.slices()[0].header };

@@ -264,7 +264,8 @@ async fn find_slices(
     partitions: Rc<BTreeSet<TopicIdPartition>>,
     deadline: Instant,
 ) -> Result<ObjectSlices, WalReadError> {
-    let read = read_object_head(&bucket, &key, length, deadline, |head| filter_slices(head, &partitions));
+    let store = &*bucket.recovery_store;
+    let read = read_object_head(&bucket, store, &key, length, deadline, |head| filter_slices(head, &partitions));
     let slices = match read.await {
         Ok(slices) => slices,
         Err(HeadReadError::NotFound) => Vec::new(),
