@@ -114,9 +114,16 @@ impl LostRecords {
             let identity = LogIdentity::read(&log.machine, dir);
             if log.may_change() && identity != log.identity {
                 log.identity = identity;
-                log.deleted_below = disks.iter().map(|disk| disk.end_offset(dir)).fold(log.deleted_below, i64::max);
+                log.deleted_below = log.deleted_below.max(self.highest_end_offset(disks, dir));
             }
         }
+    }
+
+    /// Returns the highest log end offset of any replica, including one whose disk has been taken away.
+    fn highest_end_offset(&self, disks: &[Journals], dir: &str) -> i64 {
+        let lost_below = self.lost_below.borrow();
+        let lost = lost_below.iter().filter(|((_, lost_dir), _)| lost_dir == dir).map(|(_, end)| *end);
+        disks.iter().map(|disk| disk.end_offset(dir)).chain(lost).max().unwrap_or(0)
     }
 
     pub fn has_data_loss(&self) -> bool {

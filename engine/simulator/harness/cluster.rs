@@ -294,7 +294,9 @@ impl Cluster {
         running.stop();
         let machine = node.machine.clone();
         machine.resume();
-        let stopped = self.world.run_until(Duration::from_secs(30), |_| machine.running_shards() == 0);
+        // A real process exits once its shutdown stalls. Waiting for the shards instead finds those that hang, but on a
+        // slow disk one log can need a minute to write its backlog of small segments.
+        let stopped = self.world.run_until(Duration::from_mins(5), |_| machine.running_shards() == 0);
         stopped.expect("broker shutdown timed out");
     }
 

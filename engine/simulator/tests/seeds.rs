@@ -42,7 +42,9 @@ use crate::tests::failover::failover_matrix;
 /// recovers a transaction marker above its high watermark. In seed 30046, a new leader replays three WAL epochs of one
 /// stream. In seed 30354, a relay returns soon after it has rejected a batch. In seed 50038, a retry is acknowledged
 /// after its batch has been tiered. In seed 15828599, a backfill begins and is discarded between two checks. In
-/// seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times.
+/// seed 1283048350, a moved replica is deleted while the only other copy is on an unmounted volume. In seed 1283048603,
+/// a broker with a slow disk stops with many unwritten segments. In seed 3164109854, garbage collection polls closed
+/// streams. In seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -62,6 +64,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     900_957,
     903_243,
     15_828_599,
+    1_283_048_350,
+    1_283_048_603,
     3_164_109_854,
     3_471_683_279,
 ];
