@@ -203,7 +203,7 @@ impl CostCategory {
             Self::Requests(Purpose::Relay) => "Leaders downloading relayed records",
             Self::Requests(Purpose::Recovery) => "Recovering records from the remote WAL",
             Self::Requests(Purpose::Probe) => "Checking the bucket",
-            Self::Requests(Purpose::Gc) => "Listing and deleting expired WAL objects",
+            Self::Requests(Purpose::Gc) => "Finding and deleting expired WAL objects",
             Self::Requests(Purpose::Warm) => "Keeping connections to the bucket open",
             Self::Requests(Purpose::Backup) => "Backing up metadata and committed offsets",
             Self::Requests(Purpose::Tier) => "Uploading and deleting tiered segments",

@@ -24,9 +24,9 @@ pub enum Purpose {
     Relay,
     /// Scanning the remote WAL for records that a new leader is missing.
     Recovery,
-    /// Checking the capabilities of the bucket at startup.
+    /// Checking the capabilities of the bucket at startup, and its settings every hour.
     Probe,
-    /// Listing and deleting expired WAL objects.
+    /// Finding and deleting expired WAL objects, which includes reading checkpoints and the heads of objects.
     Gc,
     /// Keeping a connection open for the next upload.
     Warm,
