@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
-use sakia_engine::server::metrics::BrokerMetrics;
+use sakia_broker::server::metrics::BrokerMetrics;
 use sakia_metrics::{Description, LATENCY_MICROS, Registry, Unit};
 use sakia_remote::cost::S3_STANDARD;
 use sakia_replica::partition::messages::RemoteClient;

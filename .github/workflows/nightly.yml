@@ -25,7 +25,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-go@v5
         with:
-          go-version-file: tools/sakia/tests/go/go.mod
+          go-version-file: tools/system-tests/go/go.mod
           cache: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup update stable

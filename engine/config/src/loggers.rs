@@ -27,11 +27,11 @@ const MODULES: &[&str] = &[
     "object_store",
     "openraft",
     "sakia",
+    "sakia_broker",
+    "sakia_broker.api",
+    "sakia_broker.server",
     "sakia_controller",
     "sakia_controller.server",
-    "sakia_engine",
-    "sakia_engine.api",
-    "sakia_engine.server",
     "sakia_io",
     "sakia_log",
     "sakia_network",
@@ -184,13 +184,13 @@ mod tests {
     fn logger_inherits_from_its_longest_prefix_and_each_change_reloads_the_filter() {
         let (sender, filters) = mpsc::channel();
         let mut loggers = Loggers::new("info,openraft=off,a[b]=debug", move |it| sender.send(it.to_owned()).unwrap());
-        let changes = [("sakia_engine", Some("DEBUG")), ("sakia_engine.api::fetch", Some("FATAL")), ("openraft", None)];
+        let changes = [("sakia_broker", Some("DEBUG")), ("sakia_broker.api::fetch", Some("FATAL")), ("openraft", None)];
         loggers.alter(&changes, true).unwrap();
         assert_eq!((loggers.describe()["openraft"], filters.try_recv().ok()), ("FATAL", None));
         loggers.alter(&changes, false).unwrap();
-        assert_eq!(filters.try_recv().unwrap(), "INFO,sakia_engine=DEBUG,sakia_engine::api::fetch=OFF,a[b]=debug");
+        assert_eq!(filters.try_recv().unwrap(), "INFO,sakia_broker=DEBUG,sakia_broker::api::fetch=OFF,a[b]=debug");
         let levels = loggers.describe();
-        let names = ["root", "openraft", "sakia", "sakia_engine.api", "sakia_engine.api.fetch"];
+        let names = ["root", "openraft", "sakia", "sakia_broker.api", "sakia_broker.api.fetch"];
         assert_eq!(names.map(|name| levels[name]), ["INFO", "INFO", "INFO", "DEBUG", "FATAL"]);
     }
 
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn listed_modules_of_the_broker_exist() {
         for (name, module) in MODULES.iter().filter_map(|name| name.strip_prefix("sakia_")?.split_once('.')) {
-            let sources = if name == "engine" { "../src".to_owned() } else { format!("../{name}/src") };
+            let sources = format!("../{name}/src");
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(sources).join(module.replace('.', "/"));
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{module}");
         }

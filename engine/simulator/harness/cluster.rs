@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, ProcessRole};
-use sakia_engine::server::{
+use sakia_broker::server::{
     BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_combined, start_controller,
 };
 use sakia_io::sim::{Client, Crash, Machine, World};

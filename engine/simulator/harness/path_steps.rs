@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use sakia_engine::server::metrics::BrokerMetrics;
+use sakia_broker::server::metrics::BrokerMetrics;
 use sakia_remote::cost::Verb;
 use usize_cast::FromUsize;
 

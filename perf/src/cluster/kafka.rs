@@ -51,7 +51,7 @@ impl KafkaJars {
     fn from_pom(dir: PathBuf, pom: &str, jar_prefix: &str) -> Result<Self, BenchError> {
         if jar_version(&dir, jar_prefix).is_none() {
             println!("downloading Apache Kafka to {}", dir.display());
-            let pom = repository().join("tools/sakia/tests/java").join(pom);
+            let pom = repository().join("tools/system-tests/java").join(pom);
             let output = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
             let output = format!("-DoutputDirectory={}", output.display());
             output_of(Command::new("mvn").args(["-B", "-q", "dependency:copy-dependencies", &output, "-f"]).arg(pom))?;
@@ -78,7 +78,7 @@ impl KafkaJars {
 
     /// Returns a `java` command with the jars on its class path.
     pub(crate) fn java(&self) -> Command {
-        let log_config = repository().join("tools/sakia/tests/java/log4j2.xml");
+        let log_config = repository().join("tools/system-tests/java/log4j2.xml");
         let mut command = Command::new("java");
         command.arg(format!("-Dlog4j2.configurationFile={}", log_config.display())).arg("-cp").arg(self.dir.join("*"));
         command

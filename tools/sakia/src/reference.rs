@@ -24,7 +24,7 @@ pub(crate) fn print_settings(output: &OutputArgs) -> Result<(), CliError> {
 }
 
 pub(crate) fn print_metrics(output: &OutputArgs) -> Result<(), CliError> {
-    print(output, sakia_engine::server::metrics_reference::markdown(process_metrics::register))
+    print(output, sakia_broker::server::metrics_reference::markdown(process_metrics::register))
 }
 
 fn print(output: &OutputArgs, markdown: String) -> Result<(), CliError> {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use sakia_admin::format::quantity;
 use sakia_config::{BrokerConfig, ProcessRole, Severity};
-use sakia_engine::server::{
+use sakia_broker::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
     start_combined, start_controller,
 };

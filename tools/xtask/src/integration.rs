@@ -1,4 +1,4 @@
-//! Runs the pytest suite in `tools/sakia/tests/integration`: real Kafka clients against real processes.
+//! Runs the pytest suite in `tools/system-tests`: real Kafka clients against real processes.
 //!
 //! The Python environment, Kafka's jars and the npm packages are installed below the target directory. A test whose
 //! system package is missing is skipped and names that package. In CI, a skipped test fails instead.
@@ -9,12 +9,12 @@ use std::{env, fs};
 use crate::rust_tests::cargo_test;
 use crate::steps::{Step, Steps, cargo, root, target_dir};
 
-const SUITE: &str = "tools/sakia/tests/integration";
-const REQUIREMENTS: &str = "tools/sakia/tests/integration/requirements.txt";
+const SUITE: &str = "tools/system-tests";
+const REQUIREMENTS: &str = "tools/system-tests/requirements.txt";
 /// The copy of the manifest from which a directory was installed.
 const STAMP: &str = "installed-from";
-const POM: &str = "tools/sakia/tests/java/pom.xml";
-const CONNECT_POM: &str = "tools/sakia/tests/java/connect-pom.xml";
+const POM: &str = "tools/system-tests/java/pom.xml";
+const CONNECT_POM: &str = "tools/system-tests/java/connect-pom.xml";
 
 /// The number of pytest workers. The tests mostly wait, so it can exceed the number of CPUs.
 const WORKERS: &str = "3";

@@ -325,7 +325,7 @@ mod tests {
         let output = [
             "test_clients.py::test_kcat PASSED",
             "FAILED test_clients.py::test_java - AssertionError: timed out",
-            "thread 'slow::test' (12) panicked at engine/src/lib.rs:1:2:",
+            "thread 'slow::test' (12) panicked at engine/broker/src/lib.rs:1:2:",
             "received 5 of 6 records",
             "stack backtrace:",
             "test slow::test ... FAILED",

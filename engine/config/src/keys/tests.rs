@@ -127,7 +127,7 @@ fn production_code_reads_every_config_field() {
     let mut users = String::new();
     read_production_code(&root.join("engine/config/src"), &mut config);
     for dir in [
-        "engine/src",
+        "engine/broker/src",
         "engine/replica/src",
         "engine/tiered/src",
         "engine/wal/src",

@@ -31,7 +31,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-replica", &["sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"]),
     ("sakia-tiered", &["sakia-replica"]),
     ("sakia-wal", &["sakia-tiered"]),
-    ("sakia-engine", &["sakia-console", "sakia-wal"]),
+    ("sakia-broker", &["sakia-console", "sakia-wal"]),
     ("sakia-simulator", &[]),
     // Tools.
     ("sakia-codegen", &[]),
@@ -40,9 +40,9 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-client", &["sakia-network"]),
     ("sakia-bench", &["sakia-admin", "sakia-client", "sakia-store"]),
     ("sakia-mirror", &["sakia-admin", "sakia-client"]),
-    ("sakia-benches", &["sakia-engine"]),
+    ("sakia-benches", &["sakia-broker"]),
     ("sakia-bucket", &["sakia-store"]),
-    ("sakia", &["sakia-bench", "sakia-bucket", "sakia-engine", "sakia-mirror"]),
+    ("sakia", &["sakia-bench", "sakia-bucket", "sakia-broker", "sakia-mirror"]),
     ("sakia-perf", &["sakia-bench", "sakia-bucket", "sakia-codegen"]),
     ("xtask", &[]),
 ];
@@ -133,8 +133,8 @@ mod tests {
 
     #[test]
     fn an_upward_edge_is_reported() {
-        let tree = "0sakia-io v0 (/x)\n1bytes v1\n1sakia-engine v0 (/y)\n\n0sakia-engine v0 (/y)\n1sakia-io v0 (/x)\n";
-        assert_eq!(forbidden_edges(tree), ["sakia-io must not depend on sakia-engine"]);
+        let tree = "0sakia-io v0 (/x)\n1bytes v1\n1sakia-broker v0 (/y)\n\n0sakia-broker v0 (/y)\n1sakia-io v0 (/x)\n";
+        assert_eq!(forbidden_edges(tree), ["sakia-io must not depend on sakia-broker"]);
     }
 
     #[test]
@@ -146,9 +146,9 @@ mod tests {
 
     #[test]
     fn confined_crates_are_allowed_only_where_listed() {
-        assert!(!is_allowed("sakia-engine", "tokio") && is_allowed("sakia-store", "tokio"));
-        assert!(!is_allowed("sakia-engine", "io-uring") && is_allowed("sakia-io", "io-uring"));
-        assert!(is_allowed("sakia-engine", "bytes"));
+        assert!(!is_allowed("sakia-broker", "tokio") && is_allowed("sakia-store", "tokio"));
+        assert!(!is_allowed("sakia-broker", "io-uring") && is_allowed("sakia-io", "io-uring"));
+        assert!(is_allowed("sakia-broker", "bytes"));
     }
 
     #[test]

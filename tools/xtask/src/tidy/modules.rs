@@ -5,7 +5,7 @@ use super::code_lines;
 /// The layered crates, each with its top-level modules from top to bottom. A module may use only those that follow it,
 /// so there can be no cycle.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("engine/src/", &["server", "api", "quota"]),
+    ("engine/broker/src/", &["server", "api", "quota"]),
     (
         "engine/replica/src/",
         &[
@@ -68,6 +68,6 @@ mod tests {
 
     #[test]
     fn unknown_modules_are_reported() {
-        assert_eq!(violations("engine/src/messages.rs", "").len(), 1);
+        assert_eq!(violations("engine/broker/src/messages.rs", "").len(), 1);
     }
 }

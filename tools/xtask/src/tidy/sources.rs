@@ -50,20 +50,20 @@ mod tests {
     #[test]
     fn restricted_code_is_reported_outside_comments() {
         let text = "//! Docs.\nuse openraft::Raft; // fine\n// openraft::Raft\n";
-        assert_eq!(violations("engine/src/a.rs", text), ["engine/src/a.rs:2: `openraft::` is not allowed here"]);
+        assert_eq!(violations("engine/broker/src/a.rs", text), ["engine/broker/src/a.rs:2: `openraft::` is not allowed here"]);
         assert!(violations("engine/controller/src/a.rs", text).is_empty());
     }
 
     #[test]
     fn missing_documentation_and_vague_names_are_reported() {
-        assert_eq!(violations("engine/src/util/a.rs", "fn a() {}\n").len(), 2);
-        assert!(violations("engine/src/a/tests.rs", "fn a() {}\n").is_empty());
+        assert_eq!(violations("engine/broker/src/util/a.rs", "fn a() {}\n").len(), 2);
+        assert!(violations("engine/broker/src/a/tests.rs", "fn a() {}\n").is_empty());
     }
 
     #[test]
     fn unsafe_code_is_confined() {
         let text = "//! Docs.\nlet x = unsafe { y };\n";
-        assert_eq!(violations("engine/src/a.rs", text).len(), 1);
+        assert_eq!(violations("engine/broker/src/a.rs", text).len(), 1);
         assert!(violations("engine/io/src/memory.rs", text).is_empty());
     }
 }

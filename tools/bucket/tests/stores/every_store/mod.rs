@@ -1,7 +1,7 @@
 //! Runs the conformance suite against the simulated store, S3 and S3 Express on the embedded bucket, a fake GCS and the
 //! file store.
 //!
-//! `tools/sakia/tests/integration/test_object_stores.py` runs it against an Azure emulator, SeaweedFS and MinIO.
+//! `tools/system-tests/test_object_stores.py` runs it against an Azure emulator, SeaweedFS and MinIO.
 
 mod google;
 

@@ -59,9 +59,9 @@ def test_log_levels_change_what_a_running_process_logs(cluster):
     assert logs_creation("verbose") and " DEBUG " in cluster.log(CONTROLLER)
     cluster.admin("config", "alter", "--loggers", CONTROLLER, "root=INFO", "openraft=WARN", node=CONTROLLER)
 
-    cluster.admin("config", "alter", "--loggers", 1, "sakia_engine=DEBUG")
-    assert [describe(cluster, "--loggers", node)["sakia_engine"][0] for node in BROKERS] == ["DEBUG", "INFO"]
-    cluster.admin("config", "alter", "--loggers", 1, "--delete", "sakia_engine")
+    cluster.admin("config", "alter", "--loggers", 1, "sakia_broker=DEBUG")
+    assert [describe(cluster, "--loggers", node)["sakia_broker"][0] for node in BROKERS] == ["DEBUG", "INFO"]
+    cluster.admin("config", "alter", "--loggers", 1, "--delete", "sakia_broker")
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Runs franz-go's own test suite, in the version that ../go/go.mod pins."""
+"""Runs franz-go's own test suite, in the version that go/go.mod pins."""
 
 import json
 import re
@@ -24,7 +24,7 @@ def go_test(cluster, *args):
     variables = {"KGO_SEEDS": cluster.bootstrap, "KGO_TEST_RF": "2", "KGO_TEST_RECORDS": "50000"}
     return subprocess.run(
         ["go", "test", "-count=1", "-vet=off", "-parallel=8", "-timeout=20m", *args, PACKAGE],
-        cwd=REPOSITORY / "tools/sakia/tests/go",
+        cwd=REPOSITORY / "tools/system-tests/go",
         capture_output=True,
         text=True,
         env=child_environment(variables),

@@ -24,7 +24,7 @@ def test_offsets_are_reset_and_configs_are_altered(sandbox):
     cluster = sandbox.dev_cluster()
     cluster.create_topic("orders", 1)
     result = subprocess.run(
-        ["node", REPOSITORY / "tools/sakia/tests/js/admin.js", cluster.bootstrap, "orders"],
+        ["node", REPOSITORY / "tools/system-tests/js/admin.js", cluster.bootstrap, "orders"],
         capture_output=True,
         text=True,
         env=child_environment({"NODE_PATH": str(NODE_MODULES)}),
@@ -37,7 +37,7 @@ def test_consumer_keeps_reading_when_the_broker_of_its_zone_stops(sandbox):
     cluster = sandbox.dev_cluster({"client.zone.address.ranges": "127.0.0.0/8=az2,::1/128=az2"})
     confluent.create_topic(cluster, "orders", config={"min.insync.replicas": 1})
     output = sandbox.path / "offsets"
-    command = ["node", REPOSITORY / "tools/sakia/tests/js/consume.js", cluster.bootstrap, "orders"]
+    command = ["node", REPOSITORY / "tools/system-tests/js/consume.js", cluster.bootstrap, "orders"]
     sandbox.spawn("kafkajs", command, {"NODE_PATH": str(NODE_MODULES)}, sandbox.enter(output.open("w")))
 
     def wait_for_records(count):

@@ -10,7 +10,7 @@ import subprocess
 from support.cluster import CommandError
 from support.environment import KAFKA_LIBS, REPOSITORY, missing_prerequisite, require_program
 
-JAVA_DIR = REPOSITORY / "tools/sakia/tests/java"
+JAVA_DIR = REPOSITORY / "tools/system-tests/java"
 TOOLS_JAR = "kafka-tools-4.4.0.jar"
 CONNECT_LIBS = KAFKA_LIBS / "connect"
 CALL_TIMEOUT = 90

@@ -387,7 +387,7 @@ def start_java(cluster, name, config):
 def start_franz_go(cluster, name):
     program = cluster.sandbox.path / "numberedrecords"
     build = ["go", "build", "-o", program, "./numberedrecords"]
-    subprocess.run(build, cwd=REPOSITORY / "tools/sakia/tests/go", env=child_environment(), check=True)
+    subprocess.run(build, cwd=REPOSITORY / "tools/system-tests/go", env=child_environment(), check=True)
     options = {
         "bootstrap": cluster.bootstrap,
         "client-id": client_id(name),

@@ -123,7 +123,7 @@ class FranzGo(_ClientProcess):
         require_program("go", "install Go 1.26 or later")
         program = sandbox.path / "secureclients"
         command = ["go", "build", "-o", program, "./secureclients"]
-        subprocess.run(command, cwd=REPOSITORY / "tools/sakia/tests/go", env=child_environment(), check=True)
+        subprocess.run(command, cwd=REPOSITORY / "tools/system-tests/go", env=child_environment(), check=True)
         super().__init__(sandbox, self.name, [program])
 
     def config(self, login):

@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn positions_agree_with_every_schema() {
         let mut checked = 0;
-        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../protocol/schema")).unwrap() {
+        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../protocol/schema")).unwrap() {
             let schema = std::fs::read_to_string(entry.unwrap().path()).unwrap();
             let Some(api) = schema.lines().find(|line| line.starts_with("api ")) else { continue };
             let words: Vec<&str> = api.split(' ').collect();

@@ -1,4 +1,4 @@
-"""Runs Apache Kafka from the jars that ../java/pom.xml declares."""
+"""Runs Apache Kafka from the jars that java/pom.xml declares."""
 
 import signal
 import subprocess
