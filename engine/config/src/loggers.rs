@@ -30,6 +30,7 @@ const MODULES: &[&str] = &[
     "sakia_broker",
     "sakia_broker.api",
     "sakia_broker.server",
+    "sakia_cli",
     "sakia_controller",
     "sakia_controller.server",
     "sakia_io",

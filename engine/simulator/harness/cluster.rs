@@ -11,10 +11,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_broker::server::{
     BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_combined, start_controller,
 };
+use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
 use sakia_metadata::store_capability::ObjectAckSupport;

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use clap::Args;
 use sakia_bucket::BucketConfig;
+use sakia_cli::OutputArgs;
+use sakia_cli::error::CliError;
+use sakia_cli::stop::{self, Input};
 use sakia_remote::profile::StoreProfile;
 
-use crate::error::CliError;
-use crate::stop::{self, Input};
-use crate::{OutputArgs, logging};
+use crate::logging;
 
 const EXAMPLES: &str = "\
 Without --profile, the bucket is an ideal store: its latency is constant, and it has no limits and no faults.

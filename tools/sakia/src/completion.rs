@@ -2,10 +2,11 @@
 
 use clap::Args;
 use clap_complete::Shell;
+use sakia_cli::error::CliError;
+use sakia_cli::{OutputArgs, output};
 use serde_json::json;
 
-use crate::error::CliError;
-use crate::{OutputArgs, help, output};
+use crate::help;
 
 const EXAMPLES: &str = "\
 Examples:

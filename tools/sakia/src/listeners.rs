@@ -8,12 +8,11 @@ use std::os::unix::net::{SocketAddr as SocketName, UnixListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use sakia_cli::error::CliError;
+use sakia_cli::host::read_file;
 use sakia_config::{BrokerConfig, Listener};
 use sakia_io::Resolver;
 use tracing::warn;
-
-use crate::error::CliError;
-use crate::host::read_file;
 
 /// How long to wait for a port to become free. The kernel tears down the io_uring of a killed process, and with it the
 /// listening sockets, shortly after the process itself.

@@ -5,6 +5,7 @@
 use std::time::SystemTime;
 use std::{fmt, io};
 
+use sakia_cli::output::OutputFormat;
 use sakia_config::Loggers;
 use serde_json::{Map, Value, json};
 use tracing::field::{Field, Visit};
@@ -14,8 +15,6 @@ use tracing_subscriber::fmt::format::{Format, Writer};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
-
-use crate::output::OutputFormat;
 
 /// The log filter if `RUST_LOG` is not set. At warn level, openraft logs every failed message to a controller that is
 /// down. The AWS SDK logs every failed attempt to load credentials, which the store reports itself.

@@ -4,11 +4,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
+use sakia_cli::error::CliError;
+use sakia_cli::host;
 use sakia_config::{BrokerConfig, CpuLayout, CpuList, CpuTopology, Neighbors, ShardCpus};
 use tracing::{info, warn};
-
-use crate::error::CliError;
-use crate::host;
 
 /// The claim of every broker, pinned or not, on the CPUs of its affinity mask.
 const USED: &str = "sakia-used-cpus";

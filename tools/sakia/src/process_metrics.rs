@@ -4,9 +4,8 @@ use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use sakia_bench::cpu_time::ProcessTimes;
+use sakia_cli::host::labeled_number;
 use sakia_metrics::{Counter, Gauge, Gauges, Registry, Unit, declare_metrics, metric};
-
-use crate::host::labeled_number;
 
 declare_metrics! {
     struct ProcessMetrics {
@@ -36,7 +35,7 @@ declare_metrics! {
 }
 
 pub fn register(registry: &Registry) {
-    crate::io_driver::register_metric(registry);
+    sakia_cli::io_driver::register_metric(registry);
     let metrics = ProcessMetrics::new(registry);
     metrics.build.with(&[env!("CARGO_PKG_VERSION")]).set(1);
     let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

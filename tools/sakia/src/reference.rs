@@ -1,9 +1,10 @@
 //! `sakia settings` and `sakia metrics`: print docs/CONFIGURATION.md and docs/METRICS.md, or the rows of their tables.
 
+use sakia_cli::error::CliError;
+use sakia_cli::{OutputArgs, output};
 use serde_json::{Map, Value};
 
-use crate::error::CliError;
-use crate::{OutputArgs, output, process_metrics};
+use crate::process_metrics;
 
 pub(crate) const SETTINGS_EXAMPLES: &str = "\
 Examples:

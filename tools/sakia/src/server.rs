@@ -11,11 +11,15 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sakia_admin::format::quantity;
-use sakia_config::{BrokerConfig, ProcessRole, Severity};
 use sakia_broker::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
     start_combined, start_controller,
 };
+use sakia_cli::error::CliError;
+use sakia_cli::properties::{SecretWatcher, ServerConfigArgs};
+use sakia_cli::stop::Input;
+use sakia_cli::{OutputArgs, io_driver, properties, stop, store};
+use sakia_config::{BrokerConfig, ProcessRole, Severity};
 use sakia_io::{DescriptorBudget, ThreadSpawner, with_bulk_threads};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_metrics::Registry;
@@ -25,10 +29,7 @@ use sakia_store::open::OpenedStore;
 use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
 
-use crate::error::CliError;
-use crate::properties::{SecretWatcher, ServerConfigArgs};
-use crate::stop::Input;
-use crate::{OutputArgs, io_driver, listeners, logging, pinning, process_metrics, properties, stop, store};
+use crate::{listeners, logging, pinning, process_metrics};
 
 /// The time limit for a clean shutdown. It is renewed while the broker keeps closing logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

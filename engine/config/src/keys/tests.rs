@@ -134,6 +134,7 @@ fn production_code_reads_every_config_field() {
         "engine/console/src",
         "engine/coordinator/src",
         "engine/controller/src/server",
+        "tools/cli/src",
         "tools/sakia/src",
     ] {
         read_production_code(&root.join(dir), &mut users);

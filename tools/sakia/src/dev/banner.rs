@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use sakia_admin::format::{self, quantity};
+use sakia_cli::output::or_none;
 use sakia_config::CpuLayout;
 use sakia_io::{DriverKind, FALLBACK_WARNING};
 use serde_json::{Value, json};
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 use super::layout::{ClusterProcess, Layout, PORT_BASE};
 use super::round_trip::{OBJECT_BYTES, RoundTrip};
 use super::secure::{self, ADMIN, APP, APP_TOPIC_PREFIX, CURL_FILE};
-use crate::output::or_none;
 
 /// Returns the banner. Its last line is `ready`, which scripts wait for.
 pub(super) fn text(

@@ -12,8 +12,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use super::DevArgs;
 use super::layout::{ACCESS_KEY, ClusterProcess, Layout, SECRET_KEY};
-use crate::error::CliError;
-use crate::properties;
+use sakia_cli::error::CliError;
+use sakia_cli::properties;
 
 /// The number of bytes read from the end of a log when its process fails to start.
 const TAIL_BYTES: u64 = 2000;

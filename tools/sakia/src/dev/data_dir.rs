@@ -6,7 +6,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 
 use super::layout::Layout;
-use crate::error::CliError;
+use sakia_cli::error::CliError;
 
 /// The content of `dev.lock`, which marks a directory as owned by `sakia dev`.
 const OWNER_MARKER: &str = "this directory belongs to `sakia dev`; --fresh deletes the cluster's data\n";

@@ -13,11 +13,10 @@
 
 use std::path::PathBuf;
 
+use sakia_cli::properties::Properties;
 use sakia_client::BrokerAddress;
 
 use sakia_config::{BROKER_KEYS, ProcessRole, find_key};
-
-use crate::properties::Properties;
 
 pub(super) const ACCESS_KEY: &str = "sakia";
 pub(super) const SECRET_KEY: &str = "sakia-secret";

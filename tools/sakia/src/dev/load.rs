@@ -11,6 +11,8 @@ use sakia_admin::parse;
 use sakia_bench::error::BenchError;
 use sakia_bench::load::Load;
 use sakia_bench::workload::Workload;
+use sakia_cli::error::CliError;
+use sakia_cli::output::{OutputFormat, print_event};
 use sakia_client::{Bootstrap, NewTopic};
 use sakia_protocol::api::error::ErrorCode;
 use serde_json::json;
@@ -18,8 +20,6 @@ use usize_cast::FromUsize;
 
 use super::layout::{ClusterProcess, Layout};
 use super::{POLL_INTERVAL, secure};
-use crate::error::CliError;
-use crate::output::{OutputFormat, print_event};
 
 /// The name of both the topic and the consumer group.
 pub(super) const NAME: &str = "dev-load";

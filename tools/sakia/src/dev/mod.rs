@@ -21,6 +21,10 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{fs, thread};
 
 use clap::Args;
+use sakia_cli::error::CliError;
+use sakia_cli::output::{OutputFormat, print_event};
+use sakia_cli::properties::Properties;
+use sakia_cli::{OutputArgs, host, io_driver, private_file, properties, stop};
 use sakia_client::{Connector, Scraper};
 use sakia_config::{BrokerConfig, CpuLayout, Neighbors};
 use sakia_io::DriverKind;
@@ -31,10 +35,6 @@ use self::layout::{ClusterProcess, Layout, PORT_BASE, PORT_SPAN};
 use self::load::BackgroundLoad;
 use self::secure::Credentials;
 use crate::bucket::ProfileArgs;
-use crate::error::CliError;
-use crate::output::{OutputFormat, print_event};
-use crate::properties::Properties;
-use crate::{OutputArgs, host, io_driver, private_file, properties, stop};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

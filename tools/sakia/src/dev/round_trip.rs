@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_cli::error::CliError;
+use sakia_cli::store;
 use sakia_io::now;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, Put, StoreError};
@@ -12,8 +14,6 @@ use sakia_store::s3::{self, S3Config, S3Credentials};
 use usize_cast::FromUsize;
 
 use super::layout::{ACCESS_KEY, SECRET_KEY};
-use crate::error::CliError;
-use crate::store;
 
 /// The size of the probe object, which matches a WAL object under medium load.
 pub(super) const OBJECT_BYTES: usize = 400_000;

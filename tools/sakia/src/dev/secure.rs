@@ -12,6 +12,10 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose,
 };
+use sakia_cli::error::CliError;
+use sakia_cli::private_file;
+use sakia_cli::prompt::generate_password;
+use sakia_cli::properties::{Properties, to_text};
 use sakia_client::{Connector, Scraper};
 use sakia_metadata::acl::{AclBinding, AclOperation, PatternType, Permission, ResourceType, WILDCARD};
 use sakia_metadata::scram::ScramMechanism;
@@ -20,10 +24,6 @@ use sakia_security::sasl::scram::MIN_ITERATIONS;
 
 use super::POLL_INTERVAL;
 use super::layout::{ClusterProcess, Layout};
-use crate::error::CliError;
-use crate::private_file;
-use crate::prompt::generate_password;
-use crate::properties::{Properties, to_text};
 
 /// The super user.
 pub(super) const ADMIN: &str = "admin";

@@ -42,7 +42,8 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-mirror", &["sakia-admin", "sakia-client"]),
     ("sakia-benches", &["sakia-broker"]),
     ("sakia-bucket", &["sakia-store"]),
-    ("sakia", &["sakia-bench", "sakia-bucket", "sakia-broker", "sakia-mirror"]),
+    ("sakia-cli", &["sakia-bench", "sakia-mirror", "sakia-wal"]),
+    ("sakia", &["sakia-broker", "sakia-bucket", "sakia-cli"]),
     ("sakia-perf", &["sakia-bench", "sakia-bucket", "sakia-codegen"]),
     ("xtask", &[]),
 ];

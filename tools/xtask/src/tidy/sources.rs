@@ -50,7 +50,10 @@ mod tests {
     #[test]
     fn restricted_code_is_reported_outside_comments() {
         let text = "//! Docs.\nuse openraft::Raft; // fine\n// openraft::Raft\n";
-        assert_eq!(violations("engine/broker/src/a.rs", text), ["engine/broker/src/a.rs:2: `openraft::` is not allowed here"]);
+        assert_eq!(
+            violations("engine/broker/src/a.rs", text),
+            ["engine/broker/src/a.rs:2: `openraft::` is not allowed here"]
+        );
         assert!(violations("engine/controller/src/a.rs", text).is_empty());
     }
 
