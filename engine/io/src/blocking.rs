@@ -1,5 +1,6 @@
 //! Runs blocking calls outside the shard's thread.
 
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use crate::driver::Op;
@@ -11,6 +12,12 @@ use crate::operation::{expect_done, submit};
 /// A panic in `call` propagates to the awaiting task. Dropping the future does not cancel the call. `call` runs outside
 /// any shard, so it must not use this crate's runtime functions.
 pub async fn blocking<R: Send + 'static>(call: impl FnOnce() -> R + Send + 'static) -> R {
+    let result = run_boxed(Box::new(move || Box::new(call()))).await;
+    *result.downcast().expect("the result has the type that the call returns")
+}
+
+/// Like [`blocking`], with the types erased, so that the channel and the operation are compiled only once.
+async fn run_boxed(call: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
     let (sender, receiver) = oneshot();
     let job = move || {
         // The send fails if the caller has dropped the future.

@@ -1,5 +1,6 @@
 //! A queue for expensive work that cannot yield, and therefore runs outside the shard.
 
+use std::any::Any;
 use std::rc::Rc;
 
 use sakia_io::sync::semaphore::Semaphore;
@@ -21,6 +22,13 @@ impl Default for Offload {
 impl Offload {
     /// Waits for the earlier calls and then runs `call`. If the future is dropped while it waits, `call` never runs.
     pub async fn run<R: Send + 'static>(&self, call: impl FnOnce() -> R + Send + 'static) -> R {
+        let result = self.run_boxed(Box::new(move || Box::new(call()))).await;
+        *result.downcast().expect("the result has the type that the call returns")
+    }
+
+    /// Like [`Self::run`], with the types erased. The request handlers make hundreds of different calls, and compiling
+    /// a task and a channel for each of them would dominate the build of the broker.
+    async fn run_boxed(&self, call: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
         let permit = self.slots.acquire_one().await;
         let (reply, result) = oneshot();
         // A call cannot be cancelled, so a task of its own holds the permit until the call returns.
