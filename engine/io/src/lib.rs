@@ -64,12 +64,11 @@ pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use poll_monitor::{attribute_stall, maybe_yield, should_yield, take_longest_poll};
 pub use preflight::{IoUringError, PreflightError, preflight, write_remedy};
 pub use resolver::{Resolution, Resolver};
-pub use sakia_rate_limiter::RateLimiter;
+pub use sakia_rate_limiter::{Backoff, RateLimiter};
 pub use shard::{
     DriverSpawner, Shard, ShardHandle, ShardMain, ShardSpec, ShardStatus, Spawner, ThreadSpawner, with_bulk_threads,
 };
 pub use signal::Signal;
-pub use sync::backoff::Backoff;
 pub use task::{Task, TaskPriority, spawn, try_join_bounded, yield_now, yield_to_io};
 pub use time::{
     Elapsed, Sleep, blocking_clock, fill_random, idle_time, in_shard, now, random_bytes, random_u64, shard_name, sleep,

@@ -26,7 +26,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sakia_io::{
     Backoff, Instant, OneshotSender, Receiver, Resolver, Sender, Stream, TaskPriority, mailbox, now, oneshot,
-    sleep_until, spawn, timeout,
+    sleep_until, spawn, timeout, with_jitter,
 };
 use sakia_metrics::Counter;
 use sakia_protocol::api::{ApiKey, Request};
@@ -208,22 +208,6 @@ impl PeerClient {
     }
 }
 
-/// Delays connection attempts with jittered exponential backoff.
-struct ReconnectBackoff {
-    delays: Backoff,
-    not_before: Option<Instant>,
-}
-
-impl ReconnectBackoff {
-    fn new() -> Self {
-        Self { delays: Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX), not_before: None }
-    }
-
-    fn on_failure(&mut self) {
-        self.not_before = Some(now() + self.delays.next_jittered_delay());
-    }
-}
-
 /// Sends queued requests in order, reconnecting as needed, until the client is dropped.
 async fn run_send_loop(
     mut queue: Receiver<QueuedRequest>,
@@ -233,7 +217,8 @@ async fn run_send_loop(
     class: TaskPriority,
 ) {
     let mut connection: Option<PeerConnection> = None;
-    let mut backoff = ReconnectBackoff::new();
+    let mut backoff = Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX);
+    let mut reconnect_at = None;
     while let Some(queued) = queue.recv().await {
         if let Some(established) = &connection {
             established.wait_for_overdue_responses().await;
@@ -248,11 +233,16 @@ async fn run_send_loop(
         if connection.as_ref().is_none_or(PeerConnection::is_closed) {
             // In TLS 1.3, a rejected certificate shows only after the connection was established.
             match connection.take() {
-                Some(closed) if closed.has_tls_failed() => backoff.on_failure(),
-                Some(_) => backoff = ReconnectBackoff::new(),
+                Some(closed) if closed.has_tls_failed() => {
+                    reconnect_at = Some(now() + with_jitter(backoff.next_delay()))
+                }
+                Some(_) => {
+                    backoff.reset();
+                    reconnect_at = None;
+                }
                 None => {}
             }
-            if let Some(earliest) = backoff.not_before {
+            if let Some(earliest) = reconnect_at {
                 sleep_until(earliest.min(queued.deadline)).await;
                 if earliest >= queued.deadline {
                     let reason = "waiting to reconnect after a failed attempt".to_owned();
@@ -263,7 +253,7 @@ async fn run_send_loop(
             match connect(&address, &connector, &progress, &queued, class).await {
                 Ok(connected) => connection = Some(connected),
                 Err(reason) => {
-                    backoff.on_failure();
+                    reconnect_at = Some(now() + with_jitter(backoff.next_delay()));
                     let _ = queued.reply.send(Err(ConnectionFailure::Unreachable(reason)));
                     continue;
                 }

@@ -1,15 +1,19 @@
-//! A token bucket that threads share without a lock.
-//!
-//! As in Kafka, an operation of any size may start while the bucket is not in debt. Further operations then wait until
-//! the debt has been paid off. The state is one timestamp, as in the generic cell rate algorithm.
+//! Limits how often something happens: [`RateLimiter`] for operations, and [`Backoff`] for retries.
 //!
 //! The caller supplies the time. This is a crate of its own so that the crates without I/O can use it, and `sakia_io`
 //! re-exports it for the others.
 
+mod backoff;
+
+pub use backoff::Backoff;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The usage of one rate limit. All times are readings of one monotonic clock.
+/// A token bucket that threads share without a lock. All times are readings of one monotonic clock.
+///
+/// As in Kafka, an operation of any size may start while the bucket is not in debt. Further operations then wait until
+/// the debt has been paid off. The state is one timestamp, as in the generic cell rate algorithm.
 #[derive(Debug)]
 pub struct RateLimiter {
     /// The bits of an `f64` that holds the units per `period`.

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use sakia_rate_limiter::Backoff;
+
 use super::limits::{BREAKER_FAILURES, BREAKER_OPEN_DURATION_MAX, BREAKER_OPEN_MIN};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,19 +28,24 @@ pub enum Admission {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum BreakerState {
     Closed { failures: u32 },
-    Open { until: Duration, backoff: Duration },
-    Probing { backoff: Duration },
+    Open { until: Duration },
+    Probing,
 }
 
 /// Tracks the health of one bucket as seen from this broker.
 #[derive(Clone, Debug)]
 pub struct CircuitBreaker {
     state: BreakerState,
+    /// For how long the breaker stays open the next time.
+    backoff: Backoff,
 }
 
 impl Default for CircuitBreaker {
     fn default() -> Self {
-        Self { state: BreakerState::Closed { failures: 0 } }
+        Self {
+            state: BreakerState::Closed { failures: 0 },
+            backoff: Backoff::new(BREAKER_OPEN_MIN, BREAKER_OPEN_DURATION_MAX),
+        }
     }
 }
 
@@ -47,12 +54,12 @@ impl CircuitBreaker {
     pub fn admit(&mut self, now: Duration) -> Admission {
         match self.state {
             BreakerState::Closed { .. } => Admission::Allowed,
-            BreakerState::Open { until, backoff } if now >= until => {
-                self.state = BreakerState::Probing { backoff };
+            BreakerState::Open { until } if now >= until => {
+                self.state = BreakerState::Probing;
                 Admission::Probe
             }
-            BreakerState::Open { until, .. } => Admission::Rejected { until: Some(until) },
-            BreakerState::Probing { .. } => Admission::Rejected { until: None },
+            BreakerState::Open { until } => Admission::Rejected { until: Some(until) },
+            BreakerState::Probing => Admission::Rejected { until: None },
         }
     }
 
@@ -64,14 +71,14 @@ impl CircuitBreaker {
     /// Returns the time of the next probe, or `None` if the breaker is closed or a probe is in flight.
     pub fn open_until(&self) -> Option<Duration> {
         match self.state {
-            BreakerState::Open { until, .. } => Some(until),
-            BreakerState::Closed { .. } | BreakerState::Probing { .. } => None,
+            BreakerState::Open { until } => Some(until),
+            BreakerState::Closed { .. } | BreakerState::Probing => None,
         }
     }
 
     /// Records a successful request and closes the breaker. A 404 counts as a success, because the bucket responded.
     pub fn succeeded(&mut self) {
-        self.state = BreakerState::Closed { failures: 0 };
+        *self = Self::default();
     }
 
     /// Records a failure of the bucket or the network. Late failures of earlier requests do not extend the open period.
@@ -80,14 +87,10 @@ impl CircuitBreaker {
             BreakerState::Closed { failures } if failures + 1 < BREAKER_FAILURES => {
                 BreakerState::Closed { failures: failures + 1 }
             }
-            BreakerState::Closed { .. } => {
-                BreakerState::Open { until: now + BREAKER_OPEN_MIN, backoff: BREAKER_OPEN_MIN }
+            BreakerState::Closed { .. } | BreakerState::Probing => {
+                BreakerState::Open { until: now + self.backoff.next_delay() }
             }
-            BreakerState::Probing { backoff } => {
-                let backoff = (backoff * 2).min(BREAKER_OPEN_DURATION_MAX);
-                BreakerState::Open { until: now + backoff, backoff }
-            }
-            BreakerState::Open { until, backoff } => BreakerState::Open { until, backoff },
+            open @ BreakerState::Open { .. } => open,
         };
     }
 }

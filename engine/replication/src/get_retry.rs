@@ -8,6 +8,8 @@
 
 use std::time::Duration;
 
+use sakia_rate_limiter::Backoff;
+
 use super::limits::{GET_RETRY_BACKOFF_MAX, GET_RETRY_MIN};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,25 +22,19 @@ pub enum GetFailure {
     Other,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[must_use]
-pub enum RetryDecision {
-    Retry { after: Duration },
-    Fallback,
-}
-
 #[derive(Clone, Copy, Debug)]
 pub struct GetRetry {
     /// The time from which failures of the bucket are no longer retried.
     fallback_at: Duration,
     was_missing_or_corrupt: bool,
-    attempts: u32,
+    backoff: Backoff,
 }
 
 impl GetRetry {
     /// Creates the state for an object that is first requested `now`, given `remote.wal.fallback.after.ms`.
     pub fn new(now: Duration, fallback_after: Duration) -> Self {
-        Self { fallback_at: now + fallback_after, was_missing_or_corrupt: false, attempts: 0 }
+        let backoff = Backoff::new(GET_RETRY_MIN, GET_RETRY_BACKOFF_MAX);
+        Self { fallback_at: now + fallback_after, was_missing_or_corrupt: false, backoff }
     }
 
     /// Returns the timeout for the next attempt: the time left until fallback, but always enough to receive a response.
@@ -46,15 +42,14 @@ impl GetRetry {
         self.fallback_at.saturating_sub(now).max(GET_RETRY_BACKOFF_MAX)
     }
 
-    /// Records a failure and decides whether to retry, given the current state of the bucket's circuit breaker.
-    pub fn failed(&mut self, failure: GetFailure, is_breaker_open: bool, now: Duration) -> RetryDecision {
-        let backoff = GET_RETRY_MIN.saturating_mul(1 << self.attempts.min(8)).min(GET_RETRY_BACKOFF_MAX);
-        self.attempts += 1;
+    /// Records a failure. Returns the delay before the next attempt, or `None` if the follower must fall back.
+    #[must_use]
+    pub fn failed(&mut self, failure: GetFailure, is_breaker_open: bool, now: Duration) -> Option<Duration> {
         let must_fall_back = match failure {
             GetFailure::Missing | GetFailure::Corrupt => std::mem::replace(&mut self.was_missing_or_corrupt, true),
             GetFailure::Other => is_breaker_open || now >= self.fallback_at,
         };
-        if must_fall_back { RetryDecision::Fallback } else { RetryDecision::Retry { after: backoff } }
+        if must_fall_back { None } else { Some(self.backoff.next_delay()) }
     }
 }
 
@@ -72,8 +67,8 @@ mod tests {
     fn missing_or_corrupt_object_is_retried_once() {
         for failure in [GetFailure::Missing, GetFailure::Corrupt] {
             let mut retry = GetRetry::new(Duration::ZERO, FALLBACK_AFTER);
-            assert!(matches!(retry.failed(failure, false, at(0)), RetryDecision::Retry { .. }));
-            assert_eq!(retry.failed(failure, false, at(20)), RetryDecision::Fallback);
+            assert!(retry.failed(failure, false, at(0)).is_some());
+            assert_eq!(retry.failed(failure, false, at(20)), None);
         }
     }
 
@@ -81,7 +76,7 @@ mod tests {
     fn other_failures_are_retried_until_fallback_time() {
         let mut retry = GetRetry::new(Duration::ZERO, FALLBACK_AFTER);
         let mut now = 0;
-        while let RetryDecision::Retry { after } = retry.failed(GetFailure::Other, false, at(now)) {
+        while let Some(after) = retry.failed(GetFailure::Other, false, at(now)) {
             now += u64::try_from(after.as_millis()).expect("backoff fits in u64");
         }
         assert!((1000..1300).contains(&now), "{now}");
@@ -91,14 +86,14 @@ mod tests {
     fn hanging_attempt_times_out_at_fallback_time() {
         let mut retry = GetRetry::new(Duration::from_millis(500), FALLBACK_AFTER);
         assert_eq!(retry.attempt_timeout(at(700)), Duration::from_millis(800));
-        assert!(matches!(retry.failed(GetFailure::Other, false, at(1499)), RetryDecision::Retry { .. }));
+        assert!(retry.failed(GetFailure::Other, false, at(1499)).is_some());
         assert_eq!(retry.attempt_timeout(at(1490)), GET_RETRY_BACKOFF_MAX);
-        assert_eq!(retry.failed(GetFailure::Other, false, at(1500)), RetryDecision::Fallback);
+        assert_eq!(retry.failed(GetFailure::Other, false, at(1500)), None);
     }
 
     #[test]
     fn open_breaker_causes_immediate_fallback() {
         let mut retry = GetRetry::new(Duration::ZERO, FALLBACK_AFTER);
-        assert_eq!(retry.failed(GetFailure::Other, true, at(0)), RetryDecision::Fallback);
+        assert_eq!(retry.failed(GetFailure::Other, true, at(0)), None);
     }
 }

@@ -50,7 +50,7 @@ pub use fetch_plan::{
 };
 pub use fill_plan::{FillStart, ReplicaFill};
 pub use follower::{FetchedSlice, FollowerState, OfferResult};
-pub use get_retry::{GetFailure, GetRetry, RetryDecision};
+pub use get_retry::{GetFailure, GetRetry};
 pub use leader::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, ProposalKind};
 pub use leadership_transfer::LeadershipTransfer;
 pub use object_ack::{AckRule, AckSwitch, UploadTarget, UploadTargetStatus};

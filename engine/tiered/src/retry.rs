@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sakia_io::{now, random_u64, sleep};
 use sakia_remote::StoreError;
-use sakia_store::retry::{RetryAction, RetryPolicy, RetryState};
+use sakia_store::retry::StoreRetry;
 
 /// The time after which a request is no longer retried.
 const RETRY_DEADLINE: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ const MIN_ATTEMPTS: u32 = 3;
 pub async fn with_retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
     let mut elapsed = Duration::ZERO;
     let mut saw_corruption = false;
-    let mut retries = RetryState::new(RetryPolicy { deadline: RETRY_DEADLINE, ..RetryPolicy::default() }, elapsed);
+    let mut retry = StoreRetry::until(RETRY_DEADLINE);
     loop {
         let sent_at = now();
         let error = match attempt().await {
@@ -32,14 +32,14 @@ pub async fn with_retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, StoreErro
         elapsed += (now() - sent_at).min(RETRY_DEADLINE / MIN_ATTEMPTS);
         let is_first_corruption =
             matches!(error, StoreError::InvalidResponse { .. }) && !mem::replace(&mut saw_corruption, true);
-        match retries.decide(&error, elapsed, random_u64()) {
-            RetryAction::RetryAfter(wait) => {
-                sleep(wait).await;
-                elapsed += wait;
+        match retry.failed(&error, elapsed, random_u64()) {
+            Some(delay) => {
+                sleep(delay).await;
+                elapsed += delay;
             }
             // Callers treat the object as lost after this error, so it needs a second attempt to confirm it.
-            RetryAction::Abort if is_first_corruption => {}
-            RetryAction::Abort => return Err(error),
+            None if is_first_corruption => {}
+            None => return Err(error),
         }
     }
 }

@@ -23,7 +23,7 @@ use sakia_remote::wal::get::{
 use sakia_remote::{ObjectReference, ReferencedObject, StoreError};
 use sakia_replica::partition::messages::{FetchedData, FollowerFetchResult};
 use sakia_replica::replica_fetcher::download::{DownloadRequest, SliceRecipient};
-use sakia_replication::{GetFailure, GetRetry, RetryDecision};
+use sakia_replication::{GetFailure, GetRetry};
 use tracing::warn;
 use usize_cast::FromUsize;
 
@@ -137,8 +137,8 @@ impl Downloader {
             let is_breaker_open = bucket.is_none_or(|bucket| bucket.is_breaker_open());
             let time = now().as_duration();
             match retry.failed(error.kind(), is_breaker_open, time) {
-                RetryDecision::Retry { after } => sleep(after).await,
-                RetryDecision::Fallback => {
+                Some(delay) => sleep(delay).await,
+                None => {
                     // The checker of the bucket logs the failures that do not concern a particular object.
                     let is_logged =
                         |bucket: &Rc<Bucket>| error.kind() == GetFailure::Other || bucket.handle.is_foreign();

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use sakia_io::LogRateLimiter;
+use sakia_io::{Backoff, LogRateLimiter};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{info, warn};
@@ -145,7 +145,7 @@ async fn run_refresh_loop<S: CredentialSource>(
 ) {
     let started_at = Instant::now();
     let failure_log = LogRateLimiter::new(Duration::from_mins(1));
-    let mut backoff = REFRESH_DELAY_MIN;
+    let mut backoff = Backoff::new(REFRESH_DELAY_MIN, RETRY_BACKOFF_MAX);
     let mut was_rejected = false;
     loop {
         let attempted_at = Some(Instant::now());
@@ -157,7 +157,7 @@ async fn run_refresh_loop<S: CredentialSource>(
                 if state.send_replace(loaded).failure.is_some() {
                     info!(bucket, "loaded the credentials of a bucket after earlier failures");
                 }
-                backoff = REFRESH_DELAY_MIN;
+                backoff.reset();
                 S::reload_delay(expiry)
             }
             Err(error) => {
@@ -175,9 +175,7 @@ async fn run_refresh_loop<S: CredentialSource>(
                     state.failure = Some(error);
                     state.attempted_at = attempted_at;
                 });
-                let delay = backoff;
-                backoff = RETRY_BACKOFF_MAX.min(backoff * 2);
-                delay
+                backoff.next_delay()
             }
         };
         was_rejected = timeout(delay, rejections.reported.notified()).await.is_ok();

@@ -7,6 +7,7 @@
 //! If the future is dropped, the outcome is unknown and the object may still appear later.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use sakia_io::{now, random_u64, sleep};
 use sakia_remote::request::StoreError;
@@ -18,7 +19,7 @@ use super::ObjectStore;
 use super::corruption::CorruptionCheck;
 use super::hedge::HedgePolicy;
 use super::hedged::{HedgeOutcome, hedged};
-use super::retry::{RetryAction, RetryPolicy, RetryState};
+use super::retry::StoreRetry;
 
 /// How a successful upload was confirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,19 +84,19 @@ fn is_already_exists(error: &StoreError) -> bool {
     *error == StoreError::AlreadyExists
 }
 
-/// Uploads `object`, retrying according to `policy`. Calls `on_resend` for every PUT after the first.
+/// Uploads `object`, and starts no retry after `retry_for`. Calls `on_resend` for every PUT after the first.
 ///
 /// # Errors
 /// [`PutError::Fenced`] if another writer holds the key, or [`PutError::RetriesExhausted`] if the outcome is still
-/// unknown when the policy allows no more retries.
+/// unknown after the last attempt.
 pub async fn put_with_retry(
     store: &dyn ObjectStore,
     object: &FrozenObject,
-    policy: RetryPolicy,
+    retry_for: Duration,
     hedge: &RefCell<HedgePolicy>,
     on_resend: impl Fn(ResendReason),
 ) -> Result<PutOutcome, PutError> {
-    let mut retries = RetryState::new(policy, now().as_duration());
+    let mut retry = StoreRetry::until(now().as_duration() + retry_for);
     loop {
         let request = || store.put(object.put());
         let (sent, outcome) = hedged(hedge, request, is_already_exists).await;
@@ -110,14 +111,14 @@ pub async fn put_with_retry(
         match outcome {
             Ok(Owner::Own) => return Ok(PutOutcome::AlreadyCreated),
             Ok(Owner::Other(found)) => return Err(PutError::Fenced { key: object.key().to_string(), found }),
-            Err(error) => match retries.decide(&error, now().as_duration(), random_u64()) {
-                RetryAction::RetryAfter(wait) => {
-                    sleep(wait).await;
+            Err(error) => match retry.failed(&error, now().as_duration(), random_u64()) {
+                Some(delay) => {
+                    sleep(delay).await;
                     let is_throttled = matches!(error, StoreError::Transient { .. });
                     on_resend(if is_throttled { ResendReason::Throttled } else { ResendReason::Retried });
                 }
-                RetryAction::Abort => {
-                    return Err(PutError::RetriesExhausted { attempts: retries.failed(), last: error });
+                None => {
+                    return Err(PutError::RetriesExhausted { attempts: retry.failures(), last: error });
                 }
             },
         }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
+use sakia_io::Backoff;
 use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::metadata::MetadataResponse;
 
@@ -370,7 +371,7 @@ impl ClusterClient {
 struct Retry {
     started: Instant,
     timeout: Duration,
-    backoff: Duration,
+    backoff: Backoff,
     is_reported: bool,
     interrupt: Arc<AtomicBool>,
 }
@@ -378,7 +379,13 @@ struct Retry {
 impl Retry {
     fn new(timeout: Duration, interrupt: &Arc<AtomicBool>) -> Self {
         let interrupt = Arc::clone(interrupt);
-        Self { started: Instant::now(), timeout, backoff: BACKOFF_MIN, is_reported: false, interrupt }
+        Self {
+            started: Instant::now(),
+            timeout,
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
+            is_reported: false,
+            interrupt,
+        }
     }
 
     /// Sleeps before the next attempt, or returns `false` if there must be none.
@@ -387,8 +394,7 @@ impl Retry {
         if elapsed >= self.timeout || elapsed >= SILENT_RETRIES && self.interrupt.load(Ordering::Relaxed) {
             return false;
         }
-        thread::sleep(self.backoff);
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        thread::sleep(self.backoff.next_delay());
         true
     }
 

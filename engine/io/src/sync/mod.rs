@@ -1,6 +1,5 @@
 //! Synchronization primitives for the tasks of one shard. None of them is `Send`.
 
-pub mod backoff;
 pub mod join;
 pub mod local_mutex;
 pub mod notify;

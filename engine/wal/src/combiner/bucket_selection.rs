@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Backoff, LogRateLimiter, now, sleep};
+use sakia_io::{Backoff, LogRateLimiter, now, sleep, with_jitter};
 use sakia_remote::key::KeySpace;
 use sakia_store::label::{LabelError, create_or_verify};
 use tracing::error;
@@ -53,7 +53,7 @@ pub(super) async fn select_bucket(
             }
             has_tried = true;
         }
-        sleep(if has_tried { backoff.next_jittered_delay() } else { OWNERSHIP_POLL_INTERVAL }).await;
+        sleep(if has_tried { with_jitter(backoff.next_delay()) } else { OWNERSHIP_POLL_INTERVAL }).await;
     }
     None
 }

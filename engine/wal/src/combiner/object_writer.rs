@@ -21,7 +21,6 @@ use sakia_replica::partition::messages::PublishedSlice;
 use sakia_replication::IndexedSlice;
 use sakia_replication::limits::FILL_TIMEOUT_FACTOR;
 use sakia_store::hedge::HedgePolicy;
-use sakia_store::retry::RetryPolicy;
 use sakia_store::upload::{PutError, ResendReason, put_with_retry};
 use tracing::warn;
 use usize_cast::IntoUsize;
@@ -115,10 +114,10 @@ impl ObjectWriter {
         object: &FrozenObject,
         oldest_at: Duration,
     ) -> Result<(), PutError> {
-        let policy = RetryPolicy { deadline: self.context.config.wal.fallback_after, ..RetryPolicy::default() };
+        let retry_for = self.context.config.wal.fallback_after;
         let sent_at = now();
         let on_resend = |reason| self.record_resend(bucket, reason);
-        let result = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend).await;
+        let result = put_with_retry(&*bucket.upload_store, object, retry_for, &bucket.put_hedge, on_resend).await;
         let finished_at = now();
         self.release_slot(kind);
         self.record_outcome(bucket, object, result.map(drop))?;
@@ -144,11 +143,10 @@ impl ObjectWriter {
     /// time. It is not hedged, because no producer waits for it. The shards bound the number of these uploads.
     pub async fn put_fill(&self, bucket: &Bucket, object: &FrozenObject) -> Result<(), PutError> {
         let deadline = self.context.config.wal.fallback_after * FILL_TIMEOUT_FACTOR;
-        let policy = RetryPolicy { deadline, ..RetryPolicy::default() };
         let on_resend = |reason| self.record_resend(bucket, reason);
         self.record_attempt(now().as_duration());
         let no_hedging = RefCell::new(HedgePolicy::new(0));
-        let put = put_with_retry(&*bucket.upload_store, object, policy, &no_hedging, on_resend);
+        let put = put_with_retry(&*bucket.upload_store, object, deadline, &no_hedging, on_resend);
         let timed_out = |_| Err(PutError::RetriesExhausted { attempts: 1, last: StoreError::timeout(deadline) });
         self.record_outcome(bucket, object, timeout(deadline, put).await.unwrap_or_else(timed_out).map(drop))
     }

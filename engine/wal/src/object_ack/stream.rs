@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn};
+use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn, with_jitter};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::cost::SequencedWalUsage;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
@@ -320,7 +320,7 @@ impl SequencedStream {
                 Ok(()) => break,
                 Err(error) => location.bucket.handle.report_failure(&error),
             }
-            sleep(backoff.next_jittered_delay()).await;
+            sleep(with_jitter(backoff.next_delay())).await;
         }
         self.open.borrow_mut().as_mut().expect("the stream is open").first_checkpoint = FirstCheckpoint::Durable;
         self.complete_pending_epochs();
@@ -411,7 +411,7 @@ impl SequencedStream {
             }
             Err(PutError::RetriesExhausted { attempts, last: error }) => {
                 debug!(object = %upload.object.key(), attempts, %error, "failed to upload WAL object; retrying");
-                sleep(upload.backoff.next_jittered_delay()).await;
+                sleep(with_jitter(upload.backoff.next_delay())).await;
                 self.retry_queue.borrow_mut().push_back(upload);
                 self.writer.notify.notify();
             }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_config::MirrorState;
-use sakia_io::{Backoff, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms};
+use sakia_io::{Backoff, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms, with_jitter};
 use sakia_log::{AppendOrigin, LogError, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
 use sakia_metadata::producer_ids::future_producer_ids;
@@ -114,7 +114,7 @@ impl RestoredLeaders {
                     let partition = key.partition;
                     warn!(topic, %partition, failures, %error, "failed to restore a log; it stays unavailable");
                 }
-                sleep(backoff.next_jittered_delay()).await;
+                sleep(with_jitter(backoff.next_delay())).await;
             }
         }
         partition.end_recovery();

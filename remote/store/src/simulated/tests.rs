@@ -8,7 +8,6 @@ use sakia_remote::wal::reference::ReferencedObject;
 use super::*;
 use crate::hedge::HedgePolicy;
 use crate::probe::{MissingCapability, ProbeError, ProbeReport, probe};
-use crate::retry::RetryPolicy;
 use crate::upload::{ConflictingObject, PutError, PutOutcome, ResendReason, put_with_retry};
 
 /// Runs `future` in a simulation with `seed`, and returns its output and the simulated time that it took.
@@ -19,10 +18,13 @@ fn run<T: 'static>(seed: u64, future: impl Future<Output = T> + 'static) -> (T, 
     (value, world.now().as_duration())
 }
 
-async fn upload(store: &SimulatedStore, object: &FrozenObject, policy: RetryPolicy) -> Result<PutOutcome, PutError> {
+const RETRY_SHORT: Duration = Duration::from_secs(5);
+const RETRY_LONG: Duration = Duration::from_secs(500);
+
+async fn upload(store: &SimulatedStore, object: &FrozenObject, retry_for: Duration) -> Result<PutOutcome, PutError> {
     let hedge = std::cell::RefCell::new(HedgePolicy::new(0));
     let note = |again| assert_ne!(again, ResendReason::Hedged, "hedging is disabled");
-    put_with_retry(store, object, policy, &hedge, note).await
+    put_with_retry(store, object, retry_for, &hedge, note).await
 }
 
 fn sample(sequence: u64) -> FrozenObject {
@@ -126,7 +128,7 @@ fn uploaded_object_can_be_read_back() {
     let store = bucket.client("one");
     let object = sample(1);
     let frozen = object.clone();
-    let (outcome, _) = run(1, async move { upload(&store, &frozen, RetryPolicy::default()).await });
+    let (outcome, _) = run(1, async move { upload(&store, &frozen, RETRY_SHORT).await });
     assert_eq!(outcome, Ok(PutOutcome::Created));
     let stored = bucket.object(object.key()).expect("the object exists");
     let reference = object.reference();
@@ -141,14 +143,14 @@ fn upload_recovers_from_lost_response_and_conflicts() {
     let store = bucket.client("one");
     let object = sample(1);
     let frozen = object.clone();
-    let (outcome, _) = run(1, async move { upload(&store, &frozen, RetryPolicy::default()).await });
+    let (outcome, _) = run(1, async move { upload(&store, &frozen, RETRY_SHORT).await });
     assert_eq!(outcome, Ok(PutOutcome::AlreadyCreated));
     assert_eq!(bucket.keys(), [object.key().clone()]);
 
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| faults.next_conflicts = 2);
     let store = bucket.client("one");
-    let (outcome, _) = run(1, async move { upload(&store, &object, RetryPolicy::default()).await });
+    let (outcome, _) = run(1, async move { upload(&store, &object, RETRY_SHORT).await });
     assert_eq!(outcome, Ok(PutOutcome::Created));
     assert_eq!(bucket.ledger().of(Verb::Put, StatusClass::ClientError), 2);
 }
@@ -163,8 +165,8 @@ fn corrupt_reads_do_not_fence_the_writer() {
         });
         let store = bucket.client("one");
         let world = World::new(seed);
-        let upload_task = world
-            .spawn_client(&world.machine("one"), async move { upload(&store, &sample(1), long_retry_policy()).await });
+        let upload_task =
+            world.spawn_client(&world.machine("one"), async move { upload(&store, &sample(1), RETRY_LONG).await });
         let gets = || bucket.requests("one", Verb::Get).executed;
         world.run_until(Duration::from_secs(60), |_| gets() == 1 + seed % 4).expect("the head is read");
         bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
@@ -197,7 +199,7 @@ fn upload_is_fenced_by_another_writers_object() {
         let store = bucket.client("one");
         let (outcome, _) = run(1, async move {
             inner.overwrite(&key, existing);
-            upload(&store, &mine, RetryPolicy::default()).await
+            upload(&store, &mine, RETRY_SHORT).await
         });
         assert!(matches!(outcome, Err(PutError::Fenced { found: f, .. }) if f == found), "{found:?}");
         assert_eq!(bucket.object(&bucket.keys()[0]), Some(bytes));
@@ -209,7 +211,7 @@ fn upload_to_unavailable_bucket_fails_within_deadline() {
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| faults.availability = Availability::Down);
     let store = bucket.client("one");
-    let (outcome, took) = run(1, async move { upload(&store, &sample(1), RetryPolicy::default()).await });
+    let (outcome, took) = run(1, async move { upload(&store, &sample(1), RETRY_SHORT).await });
     assert!(matches!(outcome, Err(PutError::RetriesExhausted { .. })), "{outcome:?}");
     assert!(took < Duration::from_secs(8), "{took:?}");
     assert_eq!(bucket.ledger().attempts(Verb::Put), 0, "the bucket processed no request");
@@ -246,8 +248,7 @@ fn ledger_count_is_between_client_responses_and_attempts() {
             for sequence in 0..20 {
                 let object = sample(sequence);
                 // An upload fails after its second invalid response, however many attempts it has left.
-                let policy = RetryPolicy { attempts_max: 100, ..long_retry_policy() };
-                while let Err(error) = upload(&store, &object, policy).await {
+                while let Err(error) = upload(&store, &object, RETRY_LONG).await {
                     assert!(matches!(
                         error,
                         PutError::RetriesExhausted { last: StoreError::InvalidResponse { .. }, .. }
@@ -269,15 +270,11 @@ fn ledger_count_is_between_client_responses_and_attempts() {
     }
 }
 
-fn long_retry_policy() -> RetryPolicy {
-    RetryPolicy { deadline: Duration::from_secs(500), ..RetryPolicy::default() }
-}
-
 #[test]
 fn same_seed_gives_same_latencies() {
     let time = |seed| {
         let store = SimulatedBucket::new(seed).client("one");
-        run(1, async move { upload(&store, &sample(1), RetryPolicy::default()).await }).1
+        run(1, async move { upload(&store, &sample(1), RETRY_SHORT).await }).1
     };
     assert_eq!(time(5), time(5));
     assert_ne!(time(5), time(6));
@@ -289,7 +286,7 @@ fn hidden_object_is_not_found_and_corrupt_object_is_detected() {
     let store = bucket.client("one");
     let object = sample(1);
     run(1, async move {
-        upload(&store, &object, RetryPolicy::default()).await.expect("written");
+        upload(&store, &object, RETRY_SHORT).await.expect("written");
         let reference = object.reference();
         let end = u64::from(reference.object_length);
         let mut bytes = bucket.object(object.key()).expect("the object exists").to_vec();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use sakia_io::{Backoff, TaskPriority, blocking, fs, sleep, spawn};
+use sakia_io::{Backoff, TaskPriority, blocking, fs, sleep, spawn, with_jitter};
 use sakia_security::Secret;
 use sakia_security::config::TokenSource;
 use sakia_security::sasl::jwt::unverified_expiry_ms;
@@ -145,7 +145,7 @@ async fn run_refresh_loop(source: TokenSource, token: Weak<Mutex<Secret>>, mut d
                 backoff.reset();
             }
             Err(error) => {
-                delay = backoff.next_jittered_delay();
+                delay = with_jitter(backoff.next_delay());
                 warn!(%error, retry_in = ?delay, "failed to refresh the node's OAuth token; keeping the previous one");
             }
         }

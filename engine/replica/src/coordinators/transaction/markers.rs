@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_coordinator::transaction::WriteMarkers;
-use sakia_io::{Backoff, TaskPriority, maybe_yield, now, sleep, spawn};
+use sakia_io::{Backoff, TaskPriority, maybe_yield, now, sleep, spawn, with_jitter};
 use sakia_metadata::Image;
 use sakia_network::peer::PeerClient;
 use sakia_protocol::api::error::ErrorCode;
@@ -94,7 +94,7 @@ async fn write_part(
                  leader and enough in-sync replicas"
             );
         }
-        sleep(backoff.next_jittered_delay()).await;
+        sleep(with_jitter(backoff.next_delay())).await;
     }
 }
 

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use futures_lite::future;
 use sakia_client::ClusterClient;
+use sakia_io::Backoff;
 use usize_cast::FromUsize;
 
 use self::accumulator::{Accumulator, DueRecords};
@@ -128,7 +129,7 @@ pub(super) async fn run(
 /// A producer's connection to one broker.
 struct Link {
     state: LinkState,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 enum LinkState {
@@ -244,7 +245,7 @@ impl Producer {
             self.routing = cluster.routing();
             self.links.resize_with(self.routing.brokers.len(), || Link {
                 state: LinkState::Disconnected { retry_at: Duration::ZERO },
-                backoff: RECONNECT_BACKOFF_MIN,
+                backoff: Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX),
             });
             self.sender.route(&self.routing);
         }
@@ -263,7 +264,7 @@ impl Producer {
             && let Poll::Ready(connection) = connecting.as_mut().poll(cx)
         {
             link.state = LinkState::Connected(Box::new(Pipeline::new(connection?)?));
-            link.backoff = RECONNECT_BACKOFF_MIN;
+            link.backoff.reset();
         }
         let LinkState::Connected(pipeline) = &mut link.state else { return Ok(()) };
         self.sender.poll(broker, pipeline, cx)?;
@@ -283,8 +284,7 @@ impl Producer {
             return Err(BenchError::new(cause));
         }
         let link = &mut self.links[broker];
-        let retry_at = self.worker.load.clock.now() + link.backoff;
-        link.backoff = RECONNECT_BACKOFF_MAX.min(link.backoff * 2);
+        let retry_at = self.worker.load.clock.now() + link.backoff.next_delay();
         let pipeline = match std::mem::replace(&mut link.state, LinkState::Disconnected { retry_at }) {
             LinkState::Connected(pipeline) => Some(*pipeline),
             _ => None,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::with_jitter;
-
 /// A sequence of retry delays that doubles from an initial delay up to a maximum.
+///
+/// A caller that may fail together with others adds jitter to each delay, usually with `sakia_io::with_jitter`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backoff {
     initial: Duration,
@@ -24,12 +24,6 @@ impl Backoff {
         let delay = self.next;
         self.next = delay.saturating_mul(2).min(self.max);
         delay
-    }
-
-    /// Returns a random delay between half of [`Self::next_delay`] and all of it, so that callers that failed together
-    /// do not retry together.
-    pub fn next_jittered_delay(&mut self) -> Duration {
-        with_jitter(self.next_delay())
     }
 
     /// Returns to the initial delay. Call this after a successful attempt.
