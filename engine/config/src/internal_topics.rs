@@ -31,6 +31,12 @@ pub fn is_internal(name: &str) -> bool {
     is_coordinator_topic(name) || name == WAL_METADATA_TOPIC || name == TIER_METADATA_TOPIC
 }
 
+/// Returns whether Metadata marks the topic as internal, and Produce requests for it are rejected. As in Kafka, this
+/// excludes the metadata of tiered storage, which brokers write as ordinary producers.
+pub fn is_marked_internal(name: &str) -> bool {
+    is_internal(name) && name != TIER_METADATA_TOPIC
+}
+
 /// Returns whether the topic's partition count cannot change, because it determines which partition holds a given key.
 pub fn has_fixed_partitions(name: &str) -> bool {
     is_coordinator_topic(name) || name == TIER_METADATA_TOPIC

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use sakia_config::internal_topics::is_internal;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, OneshotReceiver, maybe_yield, now, sleep_until};
 use sakia_network::connection::Request;
@@ -14,11 +15,9 @@ use sakia_protocol::messages::delete_records::{
     DeleteRecordsTopicResult,
 };
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_replica::partition::messages::PartitionError;
 use sakia_replica::replica_manager::messages::ReplicaMessage;
 
-use super::metadata::INTERNAL_TOPICS;
 use super::partition_entries::{MergedEntry, merge_entries};
 use super::{ApiContext, resolve_partition, resolve_topic};
 
@@ -92,7 +91,7 @@ async fn start_deletion(
     max_wait: Duration,
 ) -> PendingDeletion {
     let key = resolve_partition(&*resolve_topic(context, TopicRef::Name(topic))?, entry.partition_index)?;
-    if INTERNAL_TOPICS.contains(&topic) || topic == TIER_METADATA_TOPIC {
+    if is_internal(topic) {
         return Err(ErrorCode::InvalidTopicException);
     }
     let offset = match entry.offset {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use sakia_config::internal_topics::is_marked_internal;
 use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::PartitionImage;
@@ -17,7 +18,7 @@ use sakia_protocol::messages::describe_topic_partitions::{
 };
 
 use super::authorization::supported_operations;
-use super::metadata::{INTERNAL_TOPICS, is_reachable, isr_nodes, live_leader, offline_replicas};
+use super::metadata::{is_reachable, isr_nodes, live_leader, offline_replicas};
 use super::{ApiContext, ENTRY_BYTES, missing_topic_error};
 
 pub(super) async fn handle(
@@ -63,7 +64,7 @@ fn topic_entry(name: &str, error: ErrorCode) -> DescribeTopicPartitionsResponseT
     DescribeTopicPartitionsResponseTopic {
         error_code: error.code(),
         name: Some(name.to_owned()),
-        is_internal: INTERNAL_TOPICS.contains(&name),
+        is_internal: is_marked_internal(name),
         ..DescribeTopicPartitionsResponseTopic::default()
     }
 }

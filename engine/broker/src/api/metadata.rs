@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
+use sakia_config::internal_topics::is_marked_internal;
 use sakia_controller::apply::check_topic_name;
 use sakia_io::{maybe_yield, now, sleep};
 use sakia_metadata::Image;
@@ -48,9 +48,6 @@ const LIVE_BROKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The number of topics that one request creates. The others are reported as unknown, so the client asks again.
 const AUTO_CREATED_TOPICS_MAX: usize = 1000;
-
-/// The topics that only brokers may write to. Metadata responses mark them as internal.
-pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
 pub(super) async fn handle(
     context: &ApiContext,
@@ -253,7 +250,7 @@ impl TopicDescriber<'_> {
     fn describe_missing(&self, name: String, creation_errors: &BTreeMap<String, ErrorCode>) -> MetadataResponseTopic {
         let error = creation_errors.get(&name).copied().unwrap_or_else(|| missing_topic_error(&name));
         MetadataResponseTopic {
-            is_internal: INTERNAL_TOPICS.contains(&name.as_str()),
+            is_internal: is_marked_internal(&name),
             topic_authorized_operations: self.operations,
             ..topic_error(Some(name), TopicId::ZERO, error)
         }
@@ -282,7 +279,7 @@ impl TopicDescriber<'_> {
             error_code: ErrorCode::None.code(),
             name: Some(topic.name.clone()),
             topic_id: topic.id,
-            is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
+            is_internal: is_marked_internal(&topic.name),
             partitions,
             topic_authorized_operations: self.operations,
         }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::internal_topics::is_marked_internal;
 use sakia_io::{OneshotReceiver, maybe_yield, oneshot};
 use sakia_log::AppendOrigin;
 use sakia_metadata::image::WalAck;
@@ -48,7 +49,6 @@ use smallvec::SmallVec;
 
 use super::authorization::{DeniedTopics, authorize_produce, is_transactional};
 use super::client_zone::ConnectionZone;
-use super::metadata::INTERNAL_TOPICS;
 use super::metering::RequestShape;
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::relay::{self, RelayedProduce};
@@ -480,7 +480,7 @@ impl TargetTopic {
             Ok(Self {
                 topic_id: topic.id,
                 partition_count: topic.partitions.len(),
-                is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
+                is_internal: is_marked_internal(&topic.name),
                 min_insync_replicas: config.min_insync_replicas,
                 rules: BatchRules::new(&context.replicas.current_config(), &config),
                 acks: view.acks(),

@@ -8,6 +8,7 @@ use sakia_admin::health::effective_min_isr;
 use sakia_admin::planner::{self, Move, Partition, Role};
 use sakia_client::check;
 use sakia_config::MIN_INSYNC_REPLICAS;
+use sakia_config::internal_topics::is_internal;
 
 use super::report::Report;
 use super::session::Session;
@@ -16,7 +17,6 @@ use super::{DRY_RUN, PlanArgs, executor};
 use crate::broker::BrokerState;
 use crate::config::WAL_ACK;
 use crate::error::CliError;
-use crate::internal::is_internal;
 
 #[derive(Args)]
 #[command(after_help = "\

@@ -9,6 +9,7 @@ use sakia_admin::format;
 use sakia_client::{
     Client, ClientError, ClusterClient, Isolation, PartitionResponses, TopicPartition, check, group_by_topic,
 };
+use sakia_config::internal_topics::is_internal;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::messages::describe_log_dirs::DescribableLogDirTopic;
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::internal::{InternalArgs, is_internal};
+use crate::internal::InternalArgs;
 use crate::output::{self, or_none, print, row, table, table_with_numbers};
 
 pub(super) const EXAMPLES: &str = "\

@@ -2,6 +2,7 @@
 //!
 //! A topic's name is authorized before its existence is checked, so an error does not reveal whether it exists.
 
+use sakia_config::internal_topics::is_marked_internal;
 use sakia_controller::apply::check_topic_name;
 use sakia_metadata::acl::AclOperation::{ClusterAction, Create, Delete, Describe, Read};
 use sakia_metadata::acl::CLUSTER_NAME;
@@ -36,7 +37,7 @@ use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use super::{AdminChange, DeniedEntries, Rule, RuleContext, denial_code, describe_change};
 use crate::api::describe_topic_partitions::has_valid_cursor;
 use crate::api::list_offsets::CONSUMER_REPLICA_ID;
-use crate::api::metadata::{INTERNAL_TOPICS, RequestedTopics, is_for_all_topics, requested_topics, topic_error};
+use crate::api::metadata::{RequestedTopics, is_for_all_topics, requested_topics, topic_error};
 use crate::api::{deduplicate_by, list_offsets, offset_for_leader_epoch};
 
 const DENIED: ErrorCode = ErrorCode::TopicAuthorizationFailed;
@@ -88,7 +89,7 @@ impl Rule for MetadataRequest {
                         denied.push(error(name));
                     } else if creates_topics && access.image.topic_named(&name).is_none() && !may_create(access, &name)
                     {
-                        let is_internal = INTERNAL_TOPICS.contains(&name.as_str());
+                        let is_internal = is_marked_internal(&name);
                         denied.push(MetadataResponseTopic { is_internal, ..error(name) });
                     } else {
                         allowed.push(named_topic(name));

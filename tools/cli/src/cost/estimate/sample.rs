@@ -12,6 +12,7 @@ use sakia_admin::format::quantity;
 use sakia_client::{
     Client, ClientError, ClusterClient, Isolation, PartitionOffsets, TopicPartition, check, partition_name,
 };
+use sakia_config::internal_topics::is_internal;
 use sakia_protocol::batch::{DECOMPRESSED_BYTES_MAX, for_each_record, scan};
 use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
@@ -20,7 +21,6 @@ use sakia_protocol::messages::metadata::MetadataResponse;
 use crate::connection::ConnectionArgs;
 use crate::error::CliError;
 use crate::group::for_each_broker;
-use crate::internal::is_internal;
 use crate::progress::{Progress, Unit};
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -172,7 +172,9 @@ pub(super) fn observe(connection: &ConnectionArgs, duration: Duration) -> Result
 
 fn assignments(metadata: &MetadataResponse) -> BTreeMap<TopicPartition, PartitionSample> {
     let mut partitions = BTreeMap::new();
-    for topic in metadata.topics.iter().filter(|topic| !topic.name.as_deref().is_some_and(is_internal)) {
+    for topic in
+        metadata.topics.iter().filter(|topic| !topic.is_internal && !topic.name.as_deref().is_some_and(is_internal))
+    {
         let Some(name) = &topic.name else { continue };
         for partition in &topic.partitions {
             let index = partition.partition_index;
