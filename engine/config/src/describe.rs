@@ -117,7 +117,7 @@ impl ValueType {
                 }
             }
             ConfigType::Double { .. } | ConfigType::Dollars => Self::Double,
-            ConfigType::List | ConfigType::ListOf(_) | ConfigType::ReplicaList => Self::List,
+            ConfigType::List | ConfigType::ListOf(_) | ConfigType::ReplicaList | ConfigType::Prices(_) => Self::List,
         }
     }
 

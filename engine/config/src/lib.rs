@@ -36,6 +36,7 @@ mod prices;
 mod protection;
 mod quota;
 mod reference;
+mod removed;
 mod secrets;
 mod security;
 mod size;

@@ -1,8 +1,9 @@
 //! Determines the prices of the remote WAL and of tiered storage.
 //!
-//! A price is the first of: its own key, the list that `*.price.list` names, and the list prices of the store's type.
+//! A price comes from `*.price.overrides`, or else from the list that `*.price.list` names, which by default is that of
+//! the store's type.
 
-use sakia_remote::cost::{PricedStore, Prices, S3_EXPRESS_ONE_ZONE, S3_STANDARD, price_list};
+use sakia_remote::cost::{PriceItem, PricedStore, Prices, S3_EXPRESS_ONE_ZONE, S3_STANDARD, price_list};
 use sakia_remote::url::{StorageUrl, zones};
 
 use crate::BrokerConfig;
@@ -26,22 +27,34 @@ impl BrokerConfig {
     }
 
     fn resolve_prices(&self, prefix: &str, store: PricedStore, of_store: Prices) -> Prices {
-        let value = |name: &str| self.value(&format!("{prefix}.{name}")).filter(|value| !value.is_empty());
+        let value = |name: &str| self.value(&format!("{prefix}.{name}"));
         let mut prices = value("list").and_then(price_list::named).unwrap_or(of_store);
-        let mut is_changed = false;
-        for &item in store.items() {
-            if let Some(dollars) = value(item.name()).and_then(|text| text.parse().ok()) {
-                prices.set(item, dollars);
-                is_changed = true;
-            }
-        }
-        if let Some(source) = value("source") {
-            prices.source = source.to_owned().into();
-        } else if is_changed {
+        let overrides = value("overrides").and_then(|text| parse_overrides(store, text)).unwrap_or_default();
+        if !overrides.is_empty() {
             prices.source = format!("configured prices, with defaults from {}", prices.source).into();
+        }
+        for (item, dollars) in overrides {
+            prices.set(item, dollars);
         }
         prices
     }
+}
+
+/// Parses a list of `item:dollars` pairs. Returns `None` if `store` has no such item, or an amount is not a price.
+pub(crate) fn parse_overrides(store: PricedStore, text: &str) -> Option<Vec<(PriceItem, f64)>> {
+    let parse_pair = |pair: &str| {
+        let (name, dollars) = pair.split_once(':')?;
+        let item = store.items().iter().find(|item| item.name() == name.trim())?;
+        let dollars: f64 = dollars.trim().parse().ok()?;
+        (0.0..=f64::MAX).contains(&dollars).then_some((*item, dollars))
+    };
+    text.split(',').filter(|pair| !pair.trim().is_empty()).map(parse_pair).collect()
+}
+
+/// Lists the items of a store for a message or a page.
+pub(crate) fn item_names(store: PricedStore) -> String {
+    let names: Vec<String> = store.items().iter().map(|item| format!("`{}`", item.name())).collect();
+    names.join(", ")
 }
 
 /// Returns `None` if the URL is empty or invalid. An invalid URL is reported when the store is opened.
@@ -83,8 +96,29 @@ mod tests {
         let url = (WAL_URL, "s3://wal/p");
         let list = ("remote.wal.price.list", "s3-express");
         assert_eq!(read(&[url, list]).unwrap().wal.prices, S3_EXPRESS_ONE_ZONE);
-        let prices = read(&[url, list, ("remote.wal.price.read.gib", "0")]).unwrap().wal.prices;
+        let prices = read(&[url, list, ("remote.wal.price.overrides", "read.gib:0")]).unwrap().wal.prices;
         assert!(prices.source.starts_with("configured prices, with defaults from S3 Express"), "{}", prices.source);
         assert_eq!(prices, Prices { read_gib: 0.0, source: prices.source.clone(), ..S3_EXPRESS_ONE_ZONE });
+    }
+
+    #[test]
+    fn tiered_storage_has_its_own_overrides() {
+        let overrides = ("remote.log.price.overrides", "puts.1000:0.5, storage.gib.month : 0.01,");
+        let config = read(&[overrides]).unwrap();
+        let prices = config.tiered_storage.prices;
+        assert_eq!(
+            prices,
+            Prices { puts_1000: 0.5, storage_gib_month: 0.01, source: prices.source.clone(), ..S3_STANDARD }
+        );
+        assert_eq!(config.wal.prices, S3_EXPRESS_ONE_ZONE);
+    }
+
+    #[test]
+    fn invalid_override_is_rejected_with_the_valid_items() {
+        let amounts = ["-1", "NaN", "inf", "$5", "", "0,5"].map(|dollars| format!("read.gib:{dollars}"));
+        for value in amounts.iter().map(String::as_str).chain(["read.gib=1", "put.1000:1", "cross.zone.gib:1"]) {
+            let message = read(&[("remote.log.price.overrides", value)]).unwrap_err().to_string();
+            assert!(message.ends_with("`read.gib`, `storage.gib.month`"), "{message}");
+        }
     }
 }

@@ -77,6 +77,9 @@ fn describe(kind: ConfigType) -> String {
         ConfigType::Double { min, max } => format!("number, {min} to {max}"),
         ConfigType::ListOf(items) => format!("list of `{}`", items.join("`, `")),
         ConfigType::Dollars => "US dollars".to_owned(),
+        ConfigType::Prices(store) => {
+            format!("list of `item:dollars`, with the items {}", crate::prices::item_names(store))
+        }
         ConfigType::Boolean => "boolean".to_owned(),
         ConfigType::String => "string".to_owned(),
         ConfigType::Password => "password".to_owned(),

@@ -124,23 +124,6 @@ mod tests {
     }
 
     #[test]
-    fn each_tiered_storage_price_is_configurable() {
-        let given = [
-            ("remote.log.price.source", "an offer"),
-            ("remote.log.price.puts.1000", "0.5"),
-            ("remote.log.price.gets.1000", "0.25"),
-            ("remote.log.price.read.gib", "0.09"),
-            ("remote.log.price.storage.gib.month", "0.01"),
-        ];
-        let dollars = |prices: &Prices| [prices.puts_1000, prices.gets_1000, prices.read_gib, prices.storage_gib_month];
-        assert_eq!(dollars(&read(&[]).unwrap().tiered_storage.prices), [0.005, 0.0004, 0.0, 0.023]);
-        let prices = read(&given).unwrap().tiered_storage.prices;
-        assert_eq!(dollars(&prices), [0.5, 0.25, 0.09, 0.01]);
-        assert_eq!(prices.source, "an offer");
-        assert!(read(&[("remote.log.price.read.gib", "-1")]).is_err());
-    }
-
-    #[test]
     fn broker_local_retention_is_the_topic_default() {
         let local = |more: &[(&str, &str)]| {
             let defaults = read(more).unwrap().topic_defaults;

@@ -9,6 +9,7 @@ use sakia_security::config::SecurityConfigError;
 use thiserror::Error;
 
 use crate::keys::Effect;
+use crate::prices;
 use crate::secrets::{HIDDEN, is_sensitive};
 use crate::unsupported::{PLUGIN_KEY_REASON, UNSUPPORTED_BROKER_KEYS, Verdict};
 use crate::{BROKER_KEYS, ConfigKey, ConfigType, find_key, find_scoped_key, size};
@@ -29,7 +30,7 @@ pub enum ConfigError {
     /// Neither Sakia nor Kafka has this key. `nearest` is a similar supported key, or empty if there is none.
     #[error("unknown config key `{name}`{}", suggestion(nearest))]
     UnknownKey { name: String, nearest: &'static str },
-    /// Sakia does not implement this Kafka key, and ignoring it would be unsafe or misleading.
+    /// Sakia does not implement this key, and ignoring it would be unsafe or misleading.
     #[error("config key `{name}` is not supported: {reason}")]
     UnsupportedKey { name: String, reason: &'static str },
     /// The value has the wrong type, is out of range, or conflicts with another key.
@@ -308,6 +309,11 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
         ConfigType::Double { min, max } => reject(&format!("must be a number between {min:?} and {max:?}")),
         ConfigType::Dollars if is_within(value, 0.0..=f64::MAX) => valid,
         ConfigType::Dollars => reject("must be a non-negative number"),
+        ConfigType::Prices(store) if prices::parse_overrides(store, value).is_some() => valid,
+        ConfigType::Prices(store) => reject(&format!(
+            "must be a list such as `puts.1000:0.005,read.gib:0`, with non-negative prices for any of {}",
+            prices::item_names(store)
+        )),
         ConfigType::IntegerOrAuto { min, max } if value == AUTO || is_within(value, min..=max) => valid,
         ConfigType::IntegerOrAuto { min, max } => {
             reject(&format!("must be `{AUTO}` or an integer between {min} and {max}"))

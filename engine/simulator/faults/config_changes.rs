@@ -23,7 +23,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ("remote.wal.log.manager.combiner.task.interval.ms", &["1", "3", "30", "100"]),
     ("remote.wal.log.manager.combiner.task.upload.bytes", &["4096", "1048576"]),
     ("remote.wal.put.rate.max", &["0", "20"]),
-    ("remote.wal.price.puts.1000", &["0", "0.00001", "1"]),
+    ("remote.wal.price.overrides", &["puts.1000:0,gets.1000:0", "puts.1000:0.00001,gets.1000:0", "puts.1000:1"]),
     ("remote.wal.adaptive.enable", &["true", "false"]),
     ("remote.wal.adaptive.priority", &["cost", "throughput"]),
     ("remote.wal.compression.type", &["lz4", "zstd"]),

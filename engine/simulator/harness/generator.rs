@@ -125,10 +125,10 @@ impl Scenario {
     /// Makes the topics adaptive, at prices that put the break-even size within the range of the workloads' objects.
     /// Short windows shorten the backoff, so that a broker can switch several times in one run.
     fn enable_adaptive_replication(&mut self, random: &mut Random) {
+        let prices = format!("puts.1000:{},gets.1000:0", random.pick(&["0.000003", "0.00001", "0.00003"]));
         let configs = [
             ("remote.wal.adaptive.enable", "true"),
-            ("remote.wal.price.puts.1000", *random.pick(&["0.000003", "0.00001", "0.00003"])),
-            ("remote.wal.price.gets.1000", "0"),
+            ("remote.wal.price.overrides", prices.as_str()),
             ("remote.wal.log.manager.combiner.task.interval.ms", *random.pick(&["1", "2", "10"])),
         ];
         self.spec.configs.extend(configs.map(|(name, value)| (name, value.to_owned())));

@@ -36,8 +36,7 @@ declare_metrics! {
         errors: Counters = per_client("kafka_server_remote_fetch_errors_total")
             .labels(&["principal", "client_id", "topic", "error_type"])
             .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchErrorsPerSec,client-id=*,topic=*"),
-        /// Cost of a client's reads from tiered storage, priced by `remote.log.price.gets.1000` and
-        /// `remote.log.price.read.gib`.
+        /// Cost of a client's reads from tiered storage, at its prices for GET requests and for bytes read.
         dollars: Counters = per_client("kafka_server_remote_fetch_cost_usd_total").unit(Unit::Billionth),
         /// Latency of GETs to tiered storage on behalf of a client.
         latency: Histograms = per_client("kafka_server_remote_fetch_latency_seconds")

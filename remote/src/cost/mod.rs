@@ -66,7 +66,7 @@ pub enum PriceItem {
 impl PriceItem {
     pub const ALL: [Self; 6] = [Self::Puts, Self::Gets, Self::Written, Self::Read, Self::Storage, Self::CrossZone];
 
-    /// Returns the last part of the config key, which is also the metric label value.
+    /// Returns the name in the config, which is also the metric label value.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Puts => "puts.1000",

@@ -35,8 +35,7 @@ DEV_STOP_TIMEOUT = 11
 # path, at request prices for which the light load of a test can be worth uploading.
 DEFAULT_REPLICATION = {
     "remote.wal.adaptive.enable": "true",
-    "remote.wal.price.puts.1000": "0.00001",
-    "remote.wal.price.gets.1000": "0",
+    "remote.wal.price.overrides": "puts.1000:0.00001,gets.1000:0",
 }
 
 

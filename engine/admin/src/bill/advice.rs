@@ -147,7 +147,7 @@ impl Bill {
         for (store, prefix) in [(PricedStore::Wal, "remote.wal"), (PricedStore::Tiered, "remote.log")] {
             if self.prices.iter().any(|list| list.store == store && !list.prices.has_store_prices()) {
                 let title = store.title();
-                notes.push(format!("{title} has no prices, so its cost is not counted. Set {prefix}.price.*."));
+                notes.push(format!("{title} has no prices, so its cost is not counted. Set {prefix}.price.list."));
             }
         }
         notes
@@ -194,7 +194,7 @@ impl Bill {
         let Some(prices) = self.wal_prices() else { return Vec::new() };
         let monthly = |quantity| self.get(&quantity).per_month;
         if prices.cross_zone_gib == 0.0 {
-            let cause = "Cross-zone traffic is free at these prices (remote.wal.price.cross.zone.gib), so the remote \
+            let cause = "Cross-zone traffic is free at these prices (see remote.wal.price.overrides), so the remote \
                          WAL has nothing to save.";
             return vec![cause.to_owned()];
         }

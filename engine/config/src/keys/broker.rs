@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::impairment::MAINTENANCE_MODE;
+use sakia_remote::cost::PricedStore;
 use sakia_remote::wal::fetch_tags::FETCHERS_MAX;
 use usize_cast::FromUsize;
 
@@ -1622,67 +1623,18 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ConfigType::OneOf(PRICE_LISTS),
         "auto",
         UPDATE_PRICES,
-        "The list prices that apply where no other `remote.wal.price.*` key is set. `auto` selects them by the type of \
+        "The list prices of the remote WAL and of the traffic across zones. `auto` selects them by the type of \
          store in `remote.wal.storage.url`, and assumes `s3` for an unknown S3-compatible endpoint. See \
          [prices](COST.md#set-the-prices).",
     )
     .cluster_wide(),
     key(
-        "remote.wal.price.source",
-        ConfigType::String,
+        "remote.wal.price.overrides",
+        ConfigType::Prices(PricedStore::Wal),
         "",
         UPDATE_PRICES,
-        "The provider, source and date of the `remote.wal.price.*` values, which every cost report shows. The default \
-         is the source of the list prices.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.wal.price.puts.1000",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of 1,000 PUT or LIST requests to the remote WAL. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.wal.price.gets.1000",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of 1,000 GET requests to the remote WAL. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.wal.price.written.gib",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of writing one GiB to the remote WAL. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.wal.price.read.gib",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of reading one GiB from the remote WAL. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.wal.price.storage.gib.month",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of storing one GiB in the remote WAL for a month. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.wal.price.cross.zone.gib",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of transferring one GiB between zones, including the charges for both sender and receiver. The \
-         default is the list price of the provider of the WAL bucket.",
+        "The prices that differ from those of `remote.wal.price.list`, for example `cross.zone.gib:0.012`. The price \
+         across zones includes the charges for both sender and receiver.",
     )
     .cluster_wide(),
     // Tiered storage (KIP-405)
@@ -1866,58 +1818,17 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ConfigType::OneOf(PRICE_LISTS),
         "auto",
         UPDATE_PRICES,
-        "The list prices that apply where no other `remote.log.price.*` key is set. `auto` selects them by the type of \
+        "The list prices of the requests, traffic and space of tiered storage. `auto` selects them by the type of \
          store in `remote.log.storage.url`, and assumes `s3` for an unknown S3-compatible endpoint. See \
          [prices](COST.md#set-the-prices).",
     )
     .cluster_wide(),
     key(
-        "remote.log.price.source",
-        ConfigType::String,
+        "remote.log.price.overrides",
+        ConfigType::Prices(PricedStore::Tiered),
         "",
         UPDATE_PRICES,
-        "The provider, source and date of the `remote.log.price.*` values, which every cost report shows. The default \
-         is the source of the list prices.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.log.price.puts.1000",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of 1,000 PUT or LIST requests to tiered storage. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.log.price.gets.1000",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of 1,000 GET requests to tiered storage. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.log.price.written.gib",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of writing one GiB to tiered storage. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.log.price.read.gib",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of reading one GiB from tiered storage. The default is the list price.",
-    )
-    .cluster_wide(),
-    key(
-        "remote.log.price.storage.gib.month",
-        ConfigType::Dollars,
-        "",
-        UPDATE_PRICES,
-        "The price of storing one GiB in tiered storage for a month. The default is the list price.",
+        "The prices that differ from those of `remote.log.price.list`, for example `storage.gib.month:0.021`.",
     )
     .cluster_wide(),
     key(

@@ -10,6 +10,8 @@ mod topic;
 
 use std::collections::BTreeMap;
 
+use sakia_remote::cost::PricedStore;
+
 use crate::consumer_group::Setting;
 use crate::values::{Value, is_set};
 use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, ProcessRole, TopicConfig};
@@ -60,6 +62,8 @@ pub enum ConfigType {
     },
     /// A non-negative decimal amount of US dollars.
     Dollars,
+    /// A comma-separated list of `item:dollars` pairs, whose items are the prices that this store has.
+    Prices(PricedStore),
     /// `true` or `false`, in any letter case.
     Boolean,
     String,

@@ -45,6 +45,7 @@ pub(crate) fn sample_values(kind: ConfigType) -> Vec<String> {
         ConfigType::IntegerOrAuto { min, max } => vec![min.to_string(), max.to_string()],
         ConfigType::Double { min, .. } => vec![(min + 0.25).to_string()],
         ConfigType::Dollars => strings(&["7.5"]),
+        ConfigType::Prices(_) => strings(&["puts.1000:7.5"]),
         ConfigType::Boolean => strings(&["true", "false"]),
         ConfigType::String | ConfigType::List | ConfigType::Password | ConfigType::Url | ConfigType::Class => {
             strings(&["other", "PLAINTEXT"])

@@ -95,8 +95,8 @@ impl Fixture {
         topic_configs: &'static [(&str, &str)],
         load: Load,
     ) -> Self {
-        spec.configs.push(("remote.wal.price.puts.1000", prices().puts_1000.to_string()));
-        spec.configs.push(("remote.wal.price.gets.1000", prices().gets_1000.to_string()));
+        let overrides = format!("puts.1000:{},gets.1000:{}", prices().puts_1000, prices().gets_1000);
+        spec.configs.push(("remote.wal.price.overrides", overrides));
         spec.configs.push(("remote.wal.log.manager.combiner.task.upload.bytes", ((512 << 10) / SCALE).to_string()));
         let cluster = Cluster::started(seed, &spec);
         let kafka = KafkaClient::new("admin", &cluster.hosts());

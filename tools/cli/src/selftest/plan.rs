@@ -142,6 +142,6 @@ mod tests {
         let put_price = |overrides: &[(&str, &str)], url: &str| test_config(overrides).wal_prices_for(url).puts_1000;
         assert_eq!(put_price(&[], "s3://wal/p?region=eu-west-1"), 0.005);
         assert_eq!(put_price(&[], "s3://wal--use1-az4--x-s3/p?region=us-east-1"), 0.00113);
-        assert_eq!(put_price(&[("remote.wal.price.puts.1000", "0.25")], "s3://wal/p?region=eu-west-1"), 0.25);
+        assert_eq!(put_price(&[("remote.wal.price.overrides", "puts.1000:0.25")], "s3://wal/p?region=eu-west-1"), 0.25);
     }
 }

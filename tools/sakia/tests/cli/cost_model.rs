@@ -24,12 +24,12 @@ fn puts(args: &[&str]) -> (String, String) {
 #[test]
 fn prices_come_from_the_config_and_overrides_take_precedence() {
     let file = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("prices.properties");
-    let text = "node.id=1\nremote.wal.price.puts.1000=0.002\nremote.wal.price.source=our contract\n";
+    let text = "node.id=1\nremote.wal.price.overrides=puts.1000:0.002\n";
     std::fs::write(&file, text).expect("written");
     let file = file.to_str().expect("path should be UTF-8");
     assert_eq!(puts(&[]).0, "295.82");
-    assert_eq!(puts(&["--config", file]), ("523.58".to_owned(), "our contract".to_owned()));
-    let price = ["--override", "remote.wal.price.puts.1000=0.001"];
+    assert_eq!(puts(&["--config", file]).0, "523.58");
+    let price = ["--override", "remote.wal.price.overrides=puts.1000:0.001"];
     assert_eq!(puts(&[&["--config", file], &price[..]].concat()).0, "261.79");
     let (dollars, source) = puts(&price);
     assert_eq!(dollars, "261.79");
@@ -68,12 +68,12 @@ fn invalid_settings_and_conflicting_options_are_rejected() {
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.code() == Some(2) && stderr.contains(reason), "{stderr}");
     };
-    assert_rejected(&["--override", "remote.wal.price.put.1000=1"], "`remote.wal.price.puts.1000`");
-    assert_rejected(&["--override", "remote.wal.price.puts.1000=cheap"], "must be a non-negative number");
+    assert_rejected(&["--override", "remote.wal.price.override=1"], "`remote.wal.price.overrides`");
+    assert_rejected(&["--override", "remote.wal.price.overrides=puts.1000:cheap"], "with non-negative prices");
     for url in ["https://wal.s3.amazonaws.com/p", "gcs://wal/p", "az1=s3://wal/p,az2=wal"] {
         assert_rejected(&["--override", &format!("remote.wal.storage.url={url}")], "remote.wal.storage.url");
     }
-    assert_rejected(&["--kip", "--override", "remote.wal.price.puts.1000=1"], "cannot be used with");
+    assert_rejected(&["--kip", "--override", "remote.wal.price.overrides=puts.1000:1"], "cannot be used with");
     assert_rejected(&["--put-interval-ms", "251"], "at most a quarter of remote.wal.fallback.after.ms");
     assert_rejected(&["--followers", "2", "--follower-brokers", "1"], "at least the 2 followers");
 }

@@ -1,0 +1,49 @@
+//! Sakia's own keys that no longer exist. Setting one is an error that names its replacement.
+
+/// Each replacement, with the keys that it replaces.
+const REMOVED_KEYS: &[(&str, &[&str])] = &[
+    (
+        "It was replaced by `remote.wal.price.overrides`, with a value such as `puts.1000:0.005,read.gib:0`.",
+        &[
+            "remote.wal.price.cross.zone.gib",
+            "remote.wal.price.gets.1000",
+            "remote.wal.price.puts.1000",
+            "remote.wal.price.read.gib",
+            "remote.wal.price.source",
+            "remote.wal.price.storage.gib.month",
+            "remote.wal.price.written.gib",
+        ],
+    ),
+    (
+        "It was replaced by `remote.log.price.overrides`, with a value such as `puts.1000:0.005,read.gib:0`.",
+        &[
+            "remote.log.price.gets.1000",
+            "remote.log.price.puts.1000",
+            "remote.log.price.read.gib",
+            "remote.log.price.source",
+            "remote.log.price.storage.gib.month",
+            "remote.log.price.written.gib",
+        ],
+    ),
+];
+
+/// Returns what to do instead of setting a removed key, or `None` for any other name.
+pub(crate) fn replacement_of(name: &str) -> Option<&'static str> {
+    REMOVED_KEYS.iter().find(|(_, names)| names.contains(&name)).map(|(replacement, _)| *replacement)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::tests::read;
+    use crate::{BROKER_KEYS, find_key};
+
+    #[test]
+    fn removed_key_is_rejected_with_the_name_of_a_key_that_exists() {
+        for name in REMOVED_KEYS.iter().flat_map(|(_, names)| *names) {
+            let message = read(&[(name, "1")]).unwrap_err().to_string();
+            let replacement = message.split('`').nth(3).expect("the message names two keys");
+            assert!(find_key(BROKER_KEYS, replacement).is_some(), "{message}");
+        }
+    }
+}
