@@ -12,7 +12,7 @@ use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 use sakia_remote::wal::pack::ReadyRange;
 use sakia_replica::partition::Partition;
-use sakia_replica::partition::leader::FillRead;
+use sakia_replica::partition::wal::FillRead;
 use sakia_replica::shard::fill_queue::FillId;
 use sakia_replication::ReplicaFill;
 use sakia_replication::limits::FILL_TIMEOUT_FACTOR;
@@ -69,7 +69,7 @@ async fn read_next_object(partition: &Partition, id: FillId) -> Option<Vec<Ready
 }
 
 fn update_fill(partition: &Partition, id: FillId, update: impl FnOnce(&mut ReplicaFill)) {
-    partition.with_leader(|leader, replica| leader.update_fill(replica, id, update));
+    partition.with_leader(|leader, replica| leader.wal.update_fill(replica, id, update));
 }
 
 /// Returns the leading batches that share a leader epoch (R5). Returns nothing if the read has a gap or is corrupt.

@@ -126,7 +126,7 @@ impl RemoteWal {
             RemoteWalMessage::Returned(ranges) => {
                 for range in ranges {
                     if let Some(partition) = replicas.partition(&range.key) {
-                        partition.with_leader(|leader, replica| leader.on_upload_failed(replica, &range));
+                        partition.with_leader(|leader, replica| leader.wal.on_upload_failed(replica, &range));
                     }
                 }
             }

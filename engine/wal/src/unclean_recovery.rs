@@ -14,7 +14,7 @@ use sakia_io::{TaskPriority, now, spawn};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
 use sakia_remote::limits::SEARCH_SLICES_MAX;
 use sakia_replica::partition::Partition;
-use sakia_replica::partition::leader::upload::should_upload;
+use sakia_replica::partition::wal::upload::should_upload;
 use tracing::{info, warn};
 
 use crate::RemoteWal;
@@ -25,7 +25,7 @@ use crate::slice_reader::WalRecoveryError;
 /// Returns whether the leadership that `record` describes must wait for unclean recovery.
 pub(crate) fn is_needed(wal: &RemoteWal, partition: &Partition, record: &PartitionImage) -> bool {
     let recovered_epoch = || wal.state(&partition.key()).and_then(|state| state.recovered_epoch.get());
-    let wal_epoch = partition.leader().and_then(|leader| leader.wal_epoch());
+    let wal_epoch = partition.leader().and_then(|leader| leader.wal.epoch());
     record.recovery == LeaderRecovery::Recovering
         && record.wal_ack == WalAck::Replica
         // A leader that has moved from another shard has no recorded epoch here.

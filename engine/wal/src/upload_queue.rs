@@ -9,7 +9,7 @@ use sakia_io::{Instant, Sender, TaskPriority, TrySendError, now, sleep, spawn};
 use sakia_remote::wal::pack::pacing::full_bytes_min;
 use sakia_remote::wal::pack::window::BurstDetector;
 use sakia_replica::partition::Leader;
-use sakia_replica::partition::leader::object_ack::DiskBacklog;
+use sakia_replica::partition::wal::object_ack::DiskBacklog;
 use sakia_replica::shard::upload_queue::{UploadQueue, UploadStream};
 
 use crate::fill_upload;

@@ -12,9 +12,9 @@ use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_replication::follower_fetching::RedirectDecision;
-use sakia_replication::read_replicas::{ReadReplicaAction, read_replica_action};
 
 use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
+use super::read_replica::follower::ReadReplicaResponse;
 use super::remote_reader::{RemoteFetch, RemoteRead};
 use super::{Partition, clock};
 
@@ -139,29 +139,13 @@ impl ConsumerRead<'_> {
 
     /// Breaks if this is a read replica that cannot serve `fetch_offset` now.
     fn check_read_replica_has(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
-        let replica = &self.partition.replica;
         let Some(mut follower) = self.partition.follower_mut() else { return Continue(()) };
-        if !replica.context.is_read_replica() {
-            return Continue(());
-        }
-        let readable_end = follower.state.readable_end();
-        match read_replica_action(
-            fetch_offset,
-            replica.log.log_start_offset(),
-            replica.log.written_offset(),
-            readable_end,
-        ) {
-            ReadReplicaAction::Serve => Continue(()),
-            ReadReplicaAction::RedirectToLeader => Break(self.redirect_from_read_replica("not_in_log")),
-            ReadReplicaAction::Wait => {
-                let committed = follower.state.reported_high_watermark();
-                let target = committed.map_or(fetch_offset, |committed| committed.max(fetch_offset));
-                if follower.read_replica.is_lagging(readable_end, target, clock()) {
-                    return Break(self.redirect_from_read_replica("behind"));
-                }
-                // While records are missing, the fetch must read again to notice that the wait has become too long.
-                Break(self.empty(if readable_end < Some(target) { ReadStatus::Complete } else { ReadStatus::CaughtUp }))
-            }
+        let follower = &mut *follower;
+        let Some(read_replica) = &mut follower.read_replica else { return Continue(()) };
+        match read_replica.respond_to(&follower.state, &self.partition.replica, fetch_offset) {
+            ReadReplicaResponse::Records => Continue(()),
+            ReadReplicaResponse::Empty(status) => Break(self.empty(status)),
+            ReadReplicaResponse::Redirect(reason) => Break(self.redirect_from_read_replica(reason)),
         }
     }
 

@@ -5,32 +5,27 @@
 //!
 //! A follower accepts only results that were requested in its current generation (R7). It never appends after a gap,
 //! except for records that come directly from the leader, whose log may be compacted (R9).
-//!
-//! A read replica is a follower that is not assigned to the partition and never joins its ISR. It serves the consumers
-//! in its rack, which the leader redirects to it.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::TopicConfig;
-use sakia_config::internal_topics::is_internal;
 use sakia_log::{GapPolicy, Log, LogError};
-use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
+use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::batch::{BatchHeader, ScanEnd, StoredBatch, check_replicated, headers};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::follower::{BatchSpan, FollowerInit, SliceMismatch, first_needed};
 use sakia_replication::limits::InFlightLimit;
-use sakia_replication::read_replicas::ReadReplicaLag;
 use sakia_replication::truncation::{EpochEndOffset, truncation_offset};
 use sakia_replication::{FetchedSlice, FollowerState, IndexedSlice, OfferResult};
 use tracing::{debug, info, warn};
 use usize_cast::FromUsize;
 
-use super::leader::is_new_replica;
 use super::messages::{FetchedData, FollowerFetchResult};
+use super::read_replica::follower::{ReadReplica, skip_compacted_records};
 use super::remote_reader::RemoteLog;
+use super::wal::is_new_replica;
 use super::{LocalReplica, Truncation};
 use crate::shard::fetcher_updates::{FetcherMessage, PartitionFetchState};
 
@@ -44,8 +39,7 @@ pub(super) struct Follower {
     unindexed: Vec<IndexedSlice>,
     /// A slice that did not fit in the log's tail memory. The append is retried after the next write.
     stalled: Option<(FetchedSlice, Source)>,
-    /// Used only on a read replica.
-    pub(super) read_replica: ReadReplicaLag,
+    pub(super) read_replica: Option<ReadReplica>,
     status: ReplicaStatus,
     /// Whether a fetch has failed since the leader last reported its offsets. `status` may then be out of date.
     is_cut_off: bool,
@@ -125,7 +119,7 @@ impl Follower {
             state,
             unindexed: Vec::new(),
             stalled: None,
-            read_replica: ReadReplicaLag::default(),
+            read_replica: None,
             status: ReplicaStatus::default(),
             is_cut_off: false,
             is_paused: false,
@@ -153,7 +147,8 @@ impl Follower {
             high_watermark = %state.high_watermark(),
             "became follower"
         );
-        Self { status: ReplicaStatus::new(replica, record), ..Self::new(state) }
+        let read_replica = replica.context.is_read_replica().then(ReadReplica::default);
+        Self { status: ReplicaStatus::new(replica, record), read_replica, ..Self::new(state) }
     }
 
     /// Applies a new partition record with the same leader and leader epoch.
@@ -264,7 +259,7 @@ impl Follower {
     fn on_cut_off(&mut self, replica: &LocalReplica) {
         self.is_cut_off = true;
         // Consumers must not wait at a read replica for records that may never arrive.
-        if replica.context.is_read_replica() {
+        if self.read_replica.is_some() {
             self.state.on_leader_unreachable();
             replica.mark_fetches();
         }
@@ -301,7 +296,7 @@ impl Follower {
         replica.advance_high_watermark(self.state.on_leader_watermarks(high_watermark, log_start_offset));
         if self.state.readable_end() > readable_end {
             replica.wake_fetches();
-        } else if replica.context.is_read_replica() {
+        } else if self.read_replica.is_some() {
             // Consumers return to the leader if the committed records do not arrive in time.
             replica.mark_fetches();
         }
@@ -324,8 +319,10 @@ impl Follower {
         let len = u64::from_usize(records.len());
         replica.metrics.replication_bytes_in.add(len);
         self.record_copied(replica, records.len(), Source::Leader);
-        if let Some(offset) = self.maybe_skip_ahead(replica, len, last.next) {
-            return Some(Truncation::FullyAndStartAt(offset));
+        if let Some(read_replica) = &mut self.read_replica
+            && let Some(truncation) = read_replica.maybe_skip_ahead(&self.state, replica, len, last.next)
+        {
+            return Some(truncation);
         }
         // A log that skips deleted records starts again, because they may have ended its open transactions.
         if let Some(restart_offset) = self.state.leader_log_start().map(|log_start| log_start.min(first.base))
@@ -356,27 +353,6 @@ impl Follower {
         );
         replica.context.fetcher_updates.push(self.state.leader(), FetcherMessage::Resend);
         Truncation::FullyAndStartAt(offset)
-    }
-
-    /// Accounts for `bytes` of directly replicated records that end at `end`. If a read replica has received too much
-    /// that way, returns the offset at which it restarts its log instead of catching up.
-    fn maybe_skip_ahead(&mut self, replica: &LocalReplica, bytes: u64, end: Offset) -> Option<Offset> {
-        let leader_high_watermark = self.state.reported_high_watermark()?;
-        if !replica.context.is_read_replica()
-            || !self.read_replica.exceeds_direct_budget(bytes, end, leader_high_watermark)
-        {
-            return None;
-        }
-        self.read_replica.reset();
-        replica.context.metrics.read_replica.resets.increment();
-        info!(
-            topic = %replica.topic,
-            partition = %replica.key.partition,
-            from = %replica.log.log_end_offset(),
-            to = %leader_high_watermark,
-            "read replica is skipping records that are not in the remote WAL"
-        );
-        Some(leader_high_watermark)
     }
 
     /// Handles a slice of a WAL object. The downloader has already validated it.
@@ -422,13 +398,8 @@ impl Follower {
     ) -> Option<Truncation> {
         let log_end_offset = replica.log.log_end_offset();
         let offset = replica.log.with_epochs(|epochs| truncation_offset(epochs, log_end_offset, diverging));
-        if replica.context.is_read_replica() && offset.is_none() && diverging.end > log_end_offset {
-            replica.context.metrics.read_replica.resets.increment();
-            info!(
-                topic = %replica.topic, partition = %replica.key.partition, from = %log_end_offset, to = %diverging.end,
-                "read replica is discarding its log, because the leader has compacted the records that follow it"
-            );
-            return Some(Truncation::FullyAndStartAt(diverging.end));
+        if self.read_replica.is_some() && offset.is_none() && diverging.end > log_end_offset {
+            return Some(skip_compacted_records(replica, diverging.end));
         }
         // The leader no longer knows the epochs of its deleted records, so the logs may diverge further down. The
         // producer state would then keep transactions open whose markers this log has never received.
@@ -594,13 +565,6 @@ fn may_add_producers(log: &Log, data: &FetchedData) -> bool {
         | FetchedData::DownloadFailed { .. }
         | FetchedData::LeaderUnavailable => false,
     }
-}
-
-/// Returns whether read replicas follow a topic. They follow only topics that are uploaded to the remote WAL, because
-/// direct replication would cross zones.
-pub fn has_read_replicas(topic: &TopicImage, config: &TopicConfig) -> bool {
-    let replicas = topic.partitions.first().map_or(0, |partition| partition.original_replicas().len());
-    config.wal_ack == WalAck::Object || (config.remote_wal_enabled && replicas > 1 && !is_internal(&topic.name))
 }
 
 /// Appends the batches of a WAL slice that a recovering log does not contain yet, as far as memory allows.

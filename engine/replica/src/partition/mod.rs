@@ -6,7 +6,8 @@
 //! | type | owns |
 //! | --- | --- |
 //! | `LocalReplica` | what outlives roles: the log, the high watermark, the generation and the delayed operations |
-//! | `Leader` | one leadership: the ISR, uploads to the remote WAL, and what each follower was sent |
+//! | `Leader` | one leadership: the ISR, and what each follower was sent |
+//! | `LeaderWal` | that leader's uploads to the remote WAL, in [`wal`] |
 //! | `Follower` | one leader epoch as a follower: the fetch offset, and the records that wait to be appended |
 //! | `ConsumerRead`, `ReplicaRead`, `OffsetLookup` | one request, for as long as it is being served |
 //!
@@ -66,23 +67,27 @@ mod log_start;
 mod maintenance;
 pub mod messages;
 mod offset_query;
+mod read_replica;
 pub mod relay_route;
 pub mod remote_reader;
 mod replica_read;
 mod role;
+mod throttle;
 mod throughput;
 mod truncation;
+pub mod wal;
 
 pub(crate) use ack_waiters::AckListener;
 pub(crate) use append::{Backpressure, LeaderAppendError};
 pub(crate) use consumer_read::{ConsumerRead, read_error_code};
 pub use fetch_waiter::FetchWaiter;
-pub use follower::{APPEND_RETRY_INTERVAL, BehindLeaderLog, ReplicationError, append_recovered, has_read_replicas};
+pub use follower::{APPEND_RETRY_INTERVAL, BehindLeaderLog, ReplicationError, append_recovered};
 pub use handoff::DetachedPartition;
 pub(crate) use lag::describe_lag;
 pub use leader::{Leader, ProposalOutcome};
 pub use local_replica::LocalReplica;
 pub(crate) use offset_query::OffsetLookup;
+pub use read_replica::has_read_replicas;
 pub(crate) use replica_read::ReplicaRead;
 pub use truncation::Truncation;
 
@@ -410,8 +415,8 @@ impl Partition {
         let replica = &self.replica;
         let PublishedSlice { generation, slice, .. } = *published;
         replica.metrics.wal.record_uploaded(&replica.context.wal_totals, u64::from(slice.end - slice.start));
-        match self.leader_mut() {
-            Some(mut leader) => leader.on_slice_published(replica, generation, slice),
+        match self.leader_mut().as_deref_mut() {
+            Some(leader) => leader.wal.on_slice_published(&mut leader.state, replica, generation, slice),
             None => replica.index_slice(generation, slice),
         }
     }
@@ -490,7 +495,8 @@ impl Partition {
     /// Schedules the writes that must precede [`DetachedPartition::detach`], and returns whether everything that was
     /// appended has been written, uploaded and acknowledged. Call this repeatedly after appends have stopped.
     pub(crate) fn prepare_detach(&self) -> bool {
-        let are_uploads_done = self.leader().is_none_or(|leader| leader.are_uploads_done(&self.replica));
+        let are_uploads_done =
+            self.leader().is_none_or(|leader| leader.wal.are_uploads_done(&leader.state, &self.replica));
         self.replica.log.prepare_detach()
             && are_uploads_done
             && !self.replica.delayed.borrow().has_ack_waiters()

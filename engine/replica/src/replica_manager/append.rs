@@ -88,7 +88,7 @@ impl ReplicaManager {
         let now_ms = wall_clock_ms();
         for (index, AppendBatch { key, batch, origin, .. }) in batches.into_iter().enumerate() {
             if is_limited && let Some(partition) = self.partition(&key) {
-                partition.with_leader(|leader, _| leader.on_limited_producer());
+                partition.with_leader(|leader, _| leader.wal.on_limited_producer());
             }
             let pending = PendingBatch { produce: produce.clone(), index, key, batch, origin, route: route.clone() };
             self.append_or_block(pending, now_ms);

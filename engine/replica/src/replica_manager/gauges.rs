@@ -90,7 +90,7 @@ impl Totals {
             offline: i64::from(partition.log().is_offline()),
             reassigning: i64::from(partition.leader().is_some_and(|leader| leader.replication_status().is_reassigning)),
             nonadaptive: i64::from(
-                partition.leader().is_some_and(|leader| leader.has_adaptive_disabled(partition.replica())),
+                partition.leader().is_some_and(|leader| leader.wal.has_adaptive_disabled(partition.replica())),
             ),
             leader: leader_stats(partition),
         }

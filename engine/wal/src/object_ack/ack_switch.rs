@@ -1,21 +1,21 @@
 //! Moves a live leader towards the configured `remote.wal.ack` (R19).
 //!
 //! Each maintenance visit takes at most one step: it opens a WAL epoch, or it proposes the switch to the controller.
-//! In between, the leader uploads its log and changes what acks=all waits for (see `partition::leader::object_ack`).
+//! In between, the leader uploads its log and changes what acks=all waits for (see `partition::wal::object_ack`).
 //! The same visit lowers the start of a WAL epoch once the leader has uploaded lost records again (R17).
 
 use std::rc::Rc;
 
 use sakia_metadata::image::WalAck;
 use sakia_replica::partition::Partition;
-use sakia_replica::partition::leader::object_ack::WalEpochProgress;
+use sakia_replica::partition::wal::object_ack::WalEpochProgress;
 use sakia_replication::AckSwitch;
 
 use super::recovery::{lower_epoch_start, open_epoch_while_leading};
 use crate::RemoteWal;
 
 pub(crate) fn take_next_step(wal: Rc<RemoteWal>, partition: &Rc<Partition>) {
-    let Some(progress) = partition.leader().map(|leader| leader.wal_epoch()) else { return };
+    let Some(progress) = partition.leader().map(|leader| leader.wal.epoch()) else { return };
     let key = partition.key();
     let to = partition.config().wal_ack;
     // The switch to replicas removes the WAL epochs from the metadata, so backfill has to finish first.

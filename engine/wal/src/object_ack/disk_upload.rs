@@ -11,9 +11,9 @@ use sakia_io::{Lease, TaskPriority, now, spawn};
 use sakia_log::{AtLeastOne, LeasedBatches, LogRead};
 use sakia_protocol::batch::{ScanEnd, headers, scan};
 use sakia_protocol::ids::Offset;
-use sakia_replica::partition::leader::object_ack::QueueSpace;
-use sakia_replica::partition::leader::upload::UPLOAD_RANGE_BYTES_MAX;
-use sakia_replica::partition::{Leader, Partition};
+use sakia_replica::partition::Partition;
+use sakia_replica::partition::wal::object_ack::QueueSpace;
+use sakia_replica::partition::wal::upload::UPLOAD_RANGE_BYTES_MAX;
 use tracing::error;
 
 use crate::service::{PartitionWalState, RemoteWal};
@@ -31,7 +31,7 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
     let queue_bytes = wal.replicas.config.wal.queue_bytes;
     spawn(TaskPriority::Background, async move {
         let log = partition.log();
-        let wal_epoch = || partition.leader()?.wal_epoch();
+        let wal_epoch = || partition.leader()?.wal.epoch();
         let mut space = QueueSpace::Available;
         while space == QueueSpace::Available && partition.generation() == generation {
             let Some(epoch) = wal_epoch() else { break };
@@ -63,7 +63,7 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
         }
         state.is_uploading_from_disk.set(false);
         if space == QueueSpace::Available {
-            partition.with_leader(Leader::schedule_upload);
+            partition.with_leader(|leader, replica| leader.wal.schedule_upload(replica));
         }
     })
     .detach();
@@ -113,7 +113,7 @@ fn read_failed(state: &PartitionWalState, partition: &Partition, error: &dyn Dis
             "failed to read records from disk for upload to the WAL"
         );
     }
-    let wal_epoch = partition.leader().and_then(|leader| leader.wal_epoch());
+    let wal_epoch = partition.leader().and_then(|leader| leader.wal.epoch());
     match wal_epoch {
         Some(epoch) if epoch.enqueued_end < epoch.recorded_start => {
             skip_deleted_records(partition, epoch.recorded_start)

@@ -17,7 +17,7 @@
 //! | `gc` | combiner thread | deletes the objects that are no longer needed (R16, R22) |
 //! | `log_states`, `shard_queries` | shard | report what to checkpoint, and which objects are still needed |
 //!
-//! What lower layers contribute is in a module of the same name: `partition::leader::object_ack` enqueues a leader's
+//! What lower layers contribute is in a module of the same name: `partition::wal::object_ack` enqueues a leader's
 //! ranges and advances its high watermark, and `cluster::object_ack` talks to the controller.
 
 pub(super) mod ack_switch;

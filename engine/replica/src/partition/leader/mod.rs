@@ -1,30 +1,23 @@
 //! The leader role: the state of one leadership, and its write path.
 //!
 //! [`LeaderState`] decides about the ISR and the high watermark without I/O. [`Leader`] feeds it, and applies its
-//! decisions to the [`LocalReplica`]. The leader's methods continue in three files: `upload` hands records to the
-//! remote WAL, `object_ack` does so when the bucket acknowledges them, and `replica_fetch` serves followers. Each other
-//! file has one of its parts.
+//! decisions to the [`LocalReplica`]. The leader's methods continue in `replica_fetch`, which serves followers, and in
+//! `uploads`, which is what `sakia-wal` calls. Each other file has one of its parts. The parts for the remote WAL and
+//! for read replicas are in [`wal`](super::wal) and `read_replica`.
 //!
 //! # Invariants
 //! - The leader's generation is that of its replica. The role ends before another generation begins.
 //! - Every high watermark that [`LeaderState`] returns is passed to [`LocalReplica::advance_high_watermark`].
 //! - The leader holds no reference to its shard, so it can move to another one.
 
-mod direct_replication;
 mod isr;
 mod mirror;
-mod new_replicas;
-pub mod object_ack;
 mod replica_fetch;
-mod throttle;
 mod transfer;
-pub mod upload;
-mod wal_deliveries;
+mod uploads;
 
 pub use isr::ProposalOutcome;
 pub use mirror::MirrorProgress;
-pub use new_replicas::FillRead;
-pub(super) use new_replicas::is_new_replica;
 pub(super) use replica_fetch::{PlannedFetch, Rejection, UNSETTLED_READ_INTERVAL};
 
 use std::collections::BTreeMap;
@@ -41,24 +34,20 @@ use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset};
 use sakia_protocol::transaction::TransactionVersion;
 use sakia_replication::follower_fetching::{RedirectTracker, preferred_replica};
 use sakia_replication::read_replicas::ReadReplicaTracker;
-use sakia_replication::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, UploadProgress};
+use sakia_replication::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState};
 use tracing::info;
 use usize_cast::FromUsize;
 
 use super::lag::TimestampCache;
 use super::messages::{Acks, ProduceAck};
 use super::relay_route::RelayFence;
-use super::{Backpressure, LeaderAppendError, LocalReplica, clock};
+use super::throttle::has_throttled_replica;
+use super::wal::LeaderWal;
+use super::{LeaderAppendError, LocalReplica, clock, read_replica};
 use crate::shard::ShardContext;
-use direct_replication::DirectReplication;
 use isr::{IsrProposer, broker_ids, isr_members};
 use mirror::{Admission, MirrorTracker};
-use new_replicas::ReplicaFills;
-use object_ack::{WalEpochProgress, ack_rule};
-use throttle::has_throttled_replica;
 use transfer::TransferScheduler;
-use upload::{begin_uploads, should_upload};
-use wal_deliveries::WalDeliveries;
 
 /// The state of a leader in one leader epoch.
 pub struct Leader {
@@ -72,18 +61,7 @@ pub struct Leader {
     /// The number of original replicas while a reassignment is in progress.
     replicas_before_reassignment: Option<usize>,
 
-    /// The progress of uploads to the remote WAL, or `None` if the partition is only replicated directly.
-    upload: Option<UploadProgress>,
-    /// Whether the partition is in the shard's upload queue.
-    is_upload_scheduled: bool,
-    /// The time until which nothing is uploaded, because the bucket would throttle a producer.
-    bypass_until: Option<Duration>,
-    /// Present while the bucket acknowledges writes, or the ack mode is being switched.
-    wal_epoch: Option<WalEpochProgress>,
-    direct_replication: DirectReplication,
-    wal_deliveries: WalDeliveries,
-
-    fills: ReplicaFills,
+    pub wal: LeaderWal,
     /// Whether the topic lists a replica of this partition as throttled.
     has_throttled_replica: bool,
 
@@ -114,8 +92,7 @@ impl Leader {
         let context = &replica.context;
         let generation = replica.begin_generation();
         log.begin_epoch(record.leader_epoch);
-        let lost = replica.lost_wal_records.take().filter(|(leader_epoch, _)| *leader_epoch == record.leader_epoch);
-        let wal_epoch = WalEpochProgress::start(record, lost.map(|(_, from)| from));
+        let wal = LeaderWal::start(replica, record);
         let mut live = context.metadata.live_brokers();
         live.retain(|broker, _| !record.offline_replicas.contains(broker));
         let leadership = LeaderInit {
@@ -132,7 +109,7 @@ impl Leader {
             lag_max: context.config.replica.max_lag,
             high_watermark: replica.high_watermark().min(log.written_offset()),
             written_offset: log.written_offset(),
-            ack_rule: ack_rule(wal_epoch, record, &replica.config()),
+            ack_rule: wal.ack_rule(record, &replica.config()),
         };
         let mut leader = Self {
             state: LeaderState::new(leadership, clock()),
@@ -141,13 +118,7 @@ impl Leader {
             isr: IsrProposer::default(),
             replicas_before_reassignment: record.reassignment.as_ref().map(|reassignment| reassignment.original.len()),
             transfers: TransferScheduler::default(),
-            upload: should_upload(replica, wal_epoch, record.replicas.len()).then(|| begin_uploads(replica)),
-            is_upload_scheduled: false,
-            bypass_until: None,
-            wal_epoch,
-            direct_replication: DirectReplication::default(),
-            wal_deliveries: WalDeliveries::default(),
-            fills: ReplicaFills::default(),
+            wal,
             has_throttled_replica: has_throttled_replica(replica, record),
             read_replicas: ReadReplicaTracker::default(),
             redirects: RedirectTracker::default(),
@@ -155,14 +126,12 @@ impl Leader {
             mirror: MirrorTracker::default(),
             timestamps: TimestampCache::default(),
         };
-        leader.fills.update(record);
         leader.relays.begin_leader_epoch(clock());
         leader.update_relays(replica);
-        leader.transfers.update(record, leader.is_stream_replaced(replica));
-        leader.transfers.is_repairing_wal = wal_epoch.is_some_and(WalEpochProgress::is_repairing);
+        leader.update_transfers(replica, record);
         // This may lower the high watermark to the written offset. A stale one must not acknowledge new records.
         replica.reset_high_watermark(leader.state.high_watermark());
-        leader.schedule_wal_epoch_backlog(replica);
+        leader.wal.schedule_backlog(replica);
         log_state_change!(
             &replica.topic,
             partition = %replica.key.partition,
@@ -212,28 +181,31 @@ impl Leader {
             self.state.on_broker_change(*broker, replica.context.metadata.live_broker_epoch(*broker));
         }
         self.replicas_before_reassignment = record.reassignment.as_ref().map(|ongoing| ongoing.original.len());
-        self.wal_epoch = WalEpochProgress::reconcile(self.wal_epoch, record);
-        self.transfers.update(record, self.is_stream_replaced(replica));
-        self.transfers.is_repairing_wal = self.wal_epoch.is_some_and(WalEpochProgress::is_repairing);
-        let rule = ack_rule(self.wal_epoch, record, &replica.config());
+        self.wal.apply_record(record);
+        self.update_transfers(replica, record);
+        let rule = self.wal.ack_rule(record, &replica.config());
         if rule.description() != self.state.ack_rule().description() {
             let partition = replica.key.partition;
             info!(topic = replica.topic, %partition, "acks=all waits for {}", rule.description());
         }
         replica.advance_high_watermark(self.state.set_ack_rule(rule, clock()).or(after_isr_change));
-        self.start_or_stop_uploads(replica);
-        self.fills.update(record);
+        self.wal.start_or_stop_uploads(replica);
         self.update_relays(replica);
         self.has_throttled_replica = has_throttled_replica(replica, record);
-        self.schedule_wal_epoch_backlog(replica);
+        self.wal.schedule_backlog(replica);
         // A follower that was removed from the ISR may rejoin it, and consumers may have a new preferred replica.
         replica.mark_fetches();
     }
 
     pub(super) fn on_config_changed(&mut self, replica: &LocalReplica) {
         replica.advance_high_watermark(self.state.set_min_insync(replica.config().min_insync_replicas, clock()));
-        self.start_or_stop_uploads(replica);
+        self.wal.start_or_stop_uploads(replica);
         self.update_relays(replica);
+    }
+
+    fn update_transfers(&mut self, replica: &LocalReplica, record: &PartitionImage) {
+        self.transfers.update(record, self.wal.is_stream_replaced(replica));
+        self.transfers.is_repairing_wal = self.wal.is_repairing();
     }
 
     fn update_relays(&mut self, replica: &LocalReplica) {
@@ -249,7 +221,8 @@ impl Leader {
     /// Updates the view of which brokers may join the ISR or act as read replicas.
     pub(crate) fn on_live_brokers_changed(&mut self, replica: &LocalReplica, live: &BTreeMap<BrokerId, BrokerEpoch>) {
         self.read_replicas.retain(|broker| live.contains_key(&broker));
-        self.direct_replication.retain_live(|broker| live.contains_key(broker));
+        self.wal.has_read_replicas = !self.read_replicas.is_empty();
+        self.wal.direct_replication.retain_live(|broker| live.contains_key(broker));
         let followers: Vec<BrokerId> = self.state.followers().iter().map(|follower| follower.broker).collect();
         for broker in followers {
             let is_offline = replica.context.metadata.is_replica_offline(&replica.key, broker);
@@ -292,7 +265,7 @@ impl Leader {
         replica.metrics.bytes_in.add(u64::from_usize(batch.len()));
         replica.add_work(batch.len());
         replica.metrics.messages_in.add(u64::from(batch.header().record_count));
-        self.schedule_upload(replica);
+        self.wal.schedule_upload(replica);
         Ok(self.ack(replica, appended.base..appended.next, appended.log_append_time_ms))
     }
 
@@ -302,7 +275,7 @@ impl Leader {
             end_offset: offsets.end,
             log_append_time_ms,
             log_start_offset: replica.log.log_start_offset(),
-            path: self.replication_path(replica),
+            path: self.wal.replication_path(replica),
         }
     }
 
@@ -312,7 +285,8 @@ impl Leader {
             // The successor is not known yet, so the producer has to refresh its metadata.
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
-        if self.state.ack_rule().uploaded_offset().is_some() && context.uploads.bucket.may_have_missed_seal(now()) {
+        let waits_for_bucket = self.state.ack_rule().uploaded_offset().is_some();
+        if waits_for_bucket && context.uploads.bucket.may_have_missed_seal(now()) {
             let message = "The broker has had no contact with the controller for hours, and may have been replaced.";
             return Err(LeaderAppendError::rejected(ErrorCode::NotLeaderOrFollower, message));
         }
@@ -322,21 +296,7 @@ impl Leader {
         if !self.state.has_enough_replicas() {
             return Err(ErrorCode::NotEnoughReplicas.into());
         }
-        let uploads = &context.uploads;
-        let config = &context.config.wal;
-        if self.state.ack_rule().uploaded_offset().is_some()
-            && !uploads.bucket.has_capacity(self.bytes_awaiting_bucket(), config.queue_bytes)
-        {
-            // R18: an unavailable bucket counts as too few replicas. Waiting for it would fill the memory for requests
-            // and stop the topics that do not depend on the bucket.
-            return Err(if uploads.stalled_for(now()) >= config.fallback_after {
-                let message = "The bucket that acknowledges writes to this topic is unavailable.";
-                LeaderAppendError::rejected(ErrorCode::NotEnoughReplicas, message)
-            } else {
-                LeaderAppendError::Blocked(Backpressure::UploadQueue)
-            });
-        }
-        Ok(())
+        if waits_for_bucket { self.wal.check_bucket_capacity(context) } else { Ok(()) }
     }
 
     pub(super) fn on_written(&mut self, replica: &LocalReplica, written_offset: Offset) {
@@ -344,11 +304,7 @@ impl Leader {
         self.read_replicas.on_leader_write(first_written, clock());
         replica.advance_high_watermark(self.state.on_written(written_offset, clock()));
         // Followers that replicate through the remote WAL are woken when the object is published instead.
-        let replicates_directly = self
-            .upload
-            .as_ref()
-            .is_none_or(|upload| upload.is_in_fallback() || upload.bypass_reason(first_written).is_some());
-        if replicates_directly && !self.state.followers().is_empty() {
+        if self.wal.is_sent_directly(first_written) && !self.state.followers().is_empty() {
             replica.wake_replica_fetches();
         } else {
             replica.delayed.borrow_mut().replica_fetches.mark_all();
@@ -380,10 +336,7 @@ impl Leader {
             if in_sync_replica.is_some() || own_rack == Some(rack) {
                 return in_sync_replica;
             }
-            let is_in_rack = |id: BrokerId| {
-                image.brokers.get(&id).is_some_and(|broker| broker.is_active() && broker.rack.as_deref() == Some(rack))
-            };
-            self.read_replicas.nearest(fetch_offset, self.state.written_offset(), clock(), is_in_rack)
+            read_replica::leader::find_in_rack(&self.read_replicas, &self.state, image, rack, fetch_offset)
         })
     }
 
@@ -417,44 +370,30 @@ impl Leader {
         replica.high_watermark() >= replica.log.log_end_offset() && !self.state.must_finish_transfer()
     }
 
-    /// Continues a takeover whose WAL checkpoint has been written, or has failed.
-    pub fn on_checkpoint_finished(&mut self, replica: &LocalReplica) {
-        self.state.on_checkpoint_finished();
-        self.transfers.poll(&mut self.state, replica, clock());
-    }
-
-    /// Lets a reassignment remove followers before the backfill has finished, because the remote WAL has all records.
-    pub fn on_backfill_verified(&mut self) {
-        self.transfers.is_backfill_verified = true;
-    }
-
     /// Shrinks the ISR, continues a leadership transfer, and abandons uploads that take too long.
     pub(super) fn run_maintenance(&mut self, replica: &LocalReplica, now: Duration) {
-        self.direct_replication.log_ended_episodes(replica, now);
-        self.maybe_bypass_slow_bucket(replica);
+        self.wal.maybe_bypass_slow_bucket(&mut self.state, replica);
         replica.advance_high_watermark(self.state.on_time(now));
         self.isr.maybe_shrink(&mut self.state, replica, now);
         self.transfers.poll(&mut self.state, replica, now);
-        self.schedule_wal_epoch_backlog(replica);
-        self.abandon_overdue_uploads(replica, now);
+        self.wal.run_maintenance(replica, now);
     }
 
     /// Returns the earliest time at which [`Self::run_maintenance`] or a switch of the ack mode may have something to
     /// do if nothing else changes, or `None` if there is no such time.
     pub(super) fn next_deadline(&self, replica: &LocalReplica, now: Duration) -> Option<Duration> {
         let deadlines = [
-            (self.isr.must_retry() || self.has_pending_object_ack_work(replica)).then_some(now),
+            self.isr.must_retry().then_some(now),
             self.state.next_deadline(now),
             self.transfers.next_deadline(),
-            self.upload.as_ref().and_then(UploadProgress::deadline),
-            self.direct_replication.next_episode_end(),
+            self.wal.next_deadline(&self.state, replica, now),
         ];
         deadlines.into_iter().flatten().min()
     }
 
     /// Returns whether no ISR proposal and no fill object is in flight.
     pub(super) fn is_background_idle(&self) -> bool {
-        !self.state.is_isr_pending() && !self.isr.must_retry() && !self.fills.is_uploading()
+        !self.state.is_isr_pending() && !self.isr.must_retry() && !self.wal.fills.is_uploading()
     }
 
     pub(crate) fn replication_status(&self) -> ReplicationStatus {

@@ -4,7 +4,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use sakia_config::internal_topics::is_internal;
 use sakia_log::{Log, LogRead};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
@@ -22,10 +21,10 @@ use sakia_replication::{
 };
 use usize_cast::FromUsize;
 
-use super::throttle::SendThrottle;
 use super::{Leader, isr};
 use crate::partition::messages::{NextRead, PartitionRead, ReplicaFetchParams};
-use crate::partition::{LocalReplica, clock};
+use crate::partition::throttle::SendThrottle;
+use crate::partition::{LocalReplica, clock, read_replica};
 
 /// How often a partition is read without having changed, while its follower is missing records or may join the ISR.
 /// Among other things, this repeats an ISR expansion that the controller has rejected.
@@ -64,7 +63,7 @@ impl Leader {
         if self.transfers.maybe_start_move(&fetch, &mut self.state, replica, now) {
             return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
         }
-        let is_new = self.fills.contains(params.broker);
+        let is_new = self.wal.fills.contains(params.broker);
         // A replica that was elected and failed during its recovery is no longer new, but may have as few records.
         let is_below_local_log =
             || self.state.progress(params.broker).is_some() && fetch.fetch_offset < log.first_segment_base_offset();
@@ -96,18 +95,13 @@ impl Leader {
             }
             FetchOutcome::Stale => {}
             FetchOutcome::NotAReplica if context.metadata.is_read_replica(params.broker, params.broker_epoch) => {
-                // The cleaner does not wait for read replicas, so it may have removed tombstones and markers of records
-                // that this one has. An end offset above its log makes it start again there.
-                let has_records = fetch.log_start.is_some_and(|start| start < fetch.fetch_offset);
-                if has_records && fetch.fetch_offset < log.compacted_end() {
-                    let restart = EpochEndOffset { epoch: self.epoch(), end: log.compacted_end() };
-                    return Err(Rejection::Invalid(ReplicaFetchError::Diverging(restart)));
-                }
+                read_replica::leader::check_not_compacted(&fetch, log, self.epoch()).map_err(Rejection::Invalid)?;
                 self.read_replicas.on_fetch(&checked, &params.session, self.state.written_offset(), now);
+                self.wal.has_read_replicas = true;
             }
             FetchOutcome::NotAReplica => return Err(Rejection::Error(ErrorCode::UnknownTopicOrPartition)),
         }
-        let confirmed_bytes = self.wal_deliveries.confirm(params.broker, fetch.fetch_offset);
+        let confirmed_bytes = self.wal.confirm_deliveries(params.broker, fetch.fetch_offset);
         replica.metrics.wal.record_replicated(&context.wal_totals, params.zone, confirmed_bytes);
         isr::maybe_expand(&mut self.state, replica, now);
         self.transfers.poll(&mut self.state, replica, now);
@@ -118,7 +112,7 @@ impl Leader {
             Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, references, missing_objects, throttle, is_paced })
         };
         let wait = |until| planned(FetchPlan::Empty { until }, Vec::new(), None);
-        match self.fills.check_start(replica, &fetch, now) {
+        match self.wal.fills.check_start(replica, &fetch, now) {
             FillStart::Proceed => {}
             FillStart::Wait => return wait(None),
             FillStart::Skip => return Err(Rejection::Invalid(ReplicaFetchError::OutOfRange)),
@@ -130,7 +124,7 @@ impl Leader {
             key: replica.key,
             leader: &self.state,
             follower: self.state.progress(params.broker).or_else(|| self.read_replicas.progress(params.broker)),
-            upload: self.upload.as_ref(),
+            upload: self.wal.upload.as_ref(),
             compacted_end: log.compacted_end(),
             index: &context.wal_index.borrow(),
             bytes_max: u64::from_usize(read.bytes_max),
@@ -142,7 +136,7 @@ impl Leader {
         };
         let memory_bytes =
             (!throttle.is_active()).then(|| params.in_flight_limit.bytes / params.paced_partitions.max(1));
-        let fill_plan = self.fills.plan(replica, &fetch, situation, memory_bytes, budget);
+        let fill_plan = self.wal.fills.plan(replica, &fetch, situation, memory_bytes, budget);
         let plan = fill_plan.unwrap_or_else(|| plan(&checked, situation, budget));
         match plan {
             FetchPlan::Direct { .. } => {
@@ -150,13 +144,13 @@ impl Leader {
                     return wait(Some(until));
                 }
             }
-            FetchPlan::References(_) => self.direct_replication.leave(params.broker),
+            FetchPlan::References(_) => self.wal.direct_replication.leave(params.broker),
             FetchPlan::Empty { .. }
                 if fetch.wants == FetchPreference::References
                     && fetch.fetch_offset >= self.state.written_offset()
-                    && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback()) =>
+                    && self.wal.is_uploading() =>
             {
-                self.direct_replication.on_caught_up(params.broker);
+                self.wal.direct_replication.on_caught_up(params.broker);
             }
             FetchPlan::Empty { .. } => {}
         }
@@ -202,8 +196,7 @@ impl Leader {
         let read_at = deadlines.fold(now + UNSETTLED_READ_INTERVAL, Duration::min);
         // The shards learn of a new object one after the other, and the first wakes the fetch. A read queues behind the
         // notification on this shard, so that one response has all slices and the follower sends one GET (R26).
-        let awaits_upload =
-            sent_end < log_end_offset && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback());
+        let awaits_upload = sent_end < log_end_offset && self.wal.is_uploading();
         if awaits_upload && context.config.shards > 1 {
             NextRead::NextAttemptBy(read_at)
         } else {
@@ -224,7 +217,7 @@ impl Leader {
         bytes: u64,
     ) {
         let end = offsets.end;
-        self.wal_deliveries.on_referenced(params.broker, offsets, bytes);
+        self.wal.on_references_sent(params.broker, offsets, bytes);
         self.on_sent(params, end, DeliveryMode::Reference);
     }
 
@@ -237,13 +230,10 @@ impl Leader {
         records: &LogRead,
         reason: FallbackReason,
     ) {
-        if self.fills.contains(params.broker) {
+        if self.wal.fills.contains(params.broker) {
             replica.metrics.reassignment.bytes_out.add(u64::from_usize(records.len()));
         }
-        if self.upload.is_some() {
-            self.direct_replication.enter(replica, params.broker, reason);
-        }
-        self.wal_deliveries.discard_from(params.broker, from);
+        self.wal.on_records_sent(replica, params.broker, from, reason);
         self.on_sent(params, records.next, DeliveryMode::Direct);
     }
 
@@ -264,17 +254,7 @@ impl Leader {
 
     /// Returns why this leader sends records to a follower, or `None` if it sends only references or has no followers.
     pub(crate) fn direct_replication_reason(&self, replica: &LocalReplica) -> Option<DirectReplicationReason> {
-        if self.state.followers().is_empty() {
-            None
-        } else if self.upload.is_some() {
-            self.direct_replication.reason(|follower| self.fills.contains(follower))
-        } else if is_internal(&replica.topic) {
-            Some(DirectReplicationReason::InternalTopic)
-        } else if replica.context.uploads.is_enabled() {
-            Some(DirectReplicationReason::TopicDisabled)
-        } else {
-            Some(DirectReplicationReason::BrokerDisabled)
-        }
+        if self.state.followers().is_empty() { None } else { self.wal.direct_replication_reason(replica) }
     }
 }
 

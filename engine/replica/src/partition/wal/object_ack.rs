@@ -12,16 +12,19 @@
 //! those phases and what runs for each batch, without I/O. The rest is in the `object_ack` module of `sakia-wal`.
 
 use sakia_config::TopicConfig;
+use sakia_io::now;
 use sakia_log::{LeasedBatches, Log};
 use sakia_metadata::image::{PartitionImage, WalAck};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, Offset};
-use sakia_replication::{AckRule, AckSwitch, IndexedSlice, UploadProgress, UploadTarget, UploadTargetStatus};
+use sakia_replication::{AckRule, IndexedSlice, LeaderState, UploadProgress, UploadTarget, UploadTargetStatus};
 use tracing::info;
 use usize_cast::IntoUsize;
 
-use super::Leader;
+use super::LeaderWal;
 use super::upload::UPLOAD_RANGE_BYTES_MAX;
-use crate::partition::{LocalReplica, clock};
+use crate::partition::{Backpressure, LeaderAppendError, LocalReplica, clock};
+use crate::shard::ShardContext;
 use crate::shard::upload_queue::UploadStream;
 
 /// How much of a leader's log has been uploaded in its WAL epoch.
@@ -68,7 +71,7 @@ pub enum QueueSpace {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskBacklog {
     None,
-    /// The caller must read the records and pass them to [`Leader::try_enqueue`].
+    /// The caller must read the records and pass them to [`Leader::try_enqueue`](crate::partition::Leader::try_enqueue).
     Pending,
 }
 
@@ -112,7 +115,7 @@ impl WalEpochProgress {
     }
 
     /// Returns whether the WAL epoch in the metadata has yet to include the lost records that the leader uploads again.
-    pub(super) fn is_repairing(self) -> bool {
+    fn is_repairing(self) -> bool {
         self.start_offset < self.recorded_start
     }
 
@@ -165,115 +168,132 @@ impl WalEpochProgress {
     }
 }
 
-/// Returns where a record must be before acks=all is acknowledged. The partition record has the committed ack mode, and
-/// the topic config has the desired one.
-pub(super) fn ack_rule(wal_epoch: Option<WalEpochProgress>, record: &PartitionImage, config: &TopicConfig) -> AckRule {
-    let Some(epoch) = wal_epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
-    let uploaded_offset = epoch.uploaded_offset();
-    match (record.wal_ack, config.wal_ack) {
-        (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset },
-        // A switch waits for the end of a takeover. Until then, the absent replica would count towards the minimum ISR.
-        (WalAck::Object, WalAck::Replica) if record.is_led_by_new_replica() => AckRule::Objects { uploaded_offset },
-        (WalAck::Replica, _) if !epoch.is_open() => AckRule::Replicas,
-        _ => AckRule::Both { uploaded_offset },
+impl LeaderWal {
+    pub fn epoch(&self) -> Option<WalEpochProgress> {
+        self.epoch
     }
-}
 
-impl Leader {
-    pub fn wal_epoch(&self) -> Option<WalEpochProgress> {
-        self.wal_epoch
+    /// Returns where a record must be before acks=all is acknowledged. The partition record has the committed ack mode,
+    /// and the topic config has the desired one.
+    pub(in crate::partition) fn ack_rule(&self, record: &PartitionImage, config: &TopicConfig) -> AckRule {
+        let Some(epoch) = self.epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
+        let uploaded_offset = epoch.uploaded_offset();
+        match (record.wal_ack, config.wal_ack) {
+            (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset },
+            // A switch waits for the end of a takeover. Until then, the absent replica would count towards the minimum ISR.
+            (WalAck::Object, WalAck::Replica) if record.is_led_by_new_replica() => AckRule::Objects { uploaded_offset },
+            (WalAck::Replica, _) if !epoch.is_open() => AckRule::Replicas,
+            _ => AckRule::Both { uploaded_offset },
+        }
+    }
+
+    /// Returns whether lost records are being uploaded again (R17).
+    pub(in crate::partition) fn is_repairing(&self) -> bool {
+        self.epoch.is_some_and(WalEpochProgress::is_repairing)
     }
 
     /// Returns the offset below which the bucket has the log, or `None` if acks=all does not wait for the bucket.
-    pub fn uploaded_offset(&self) -> Option<Offset> {
-        let uploaded_offset = self.state.ack_rule().uploaded_offset()?;
-        let repairing = self.wal_epoch.filter(|epoch| epoch.is_repairing());
+    pub(in crate::partition) fn uploaded_offset(&self, state: &LeaderState) -> Option<Offset> {
+        let uploaded_offset = state.ack_rule().uploaded_offset()?;
+        let repairing = self.epoch.filter(|epoch| epoch.is_repairing());
         Some(repairing.map_or(uploaded_offset, |epoch| epoch.start_offset))
     }
 
     /// Returns whether the broker has abandoned the stream of the WAL epoch, so that no more of it is uploaded (R31).
-    pub(super) fn is_stream_replaced(&self, replica: &LocalReplica) -> bool {
+    pub(in crate::partition) fn is_stream_replaced(&self, replica: &LocalReplica) -> bool {
         let context = &replica.context;
         let current = || context.metadata.with_image(|image| image.stream_epoch(context.config.node_id));
-        self.wal_epoch.is_some_and(|epoch| Some(epoch.stream_epoch) < current())
+        self.epoch.is_some_and(|epoch| Some(epoch.stream_epoch) < current())
     }
 
-    /// Returns the size of this partition's ranges that the bucket has yet to acknowledge.
-    pub(super) fn bytes_awaiting_bucket(&self) -> usize {
-        self.wal_epoch.map_or(0, |epoch| epoch.bytes_in_flight)
+    /// Checks that the bucket can acknowledge another acks=all write.
+    ///
+    /// An unavailable bucket counts as too few replicas (R18). Waiting for it would fill the memory for requests and
+    /// stop the topics that do not depend on the bucket.
+    pub(in crate::partition) fn check_bucket_capacity(&self, context: &ShardContext) -> Result<(), LeaderAppendError> {
+        let uploads = &context.uploads;
+        let config = &context.config.wal;
+        let bytes_in_flight = self.epoch.map_or(0, |epoch| epoch.bytes_in_flight);
+        if uploads.bucket.has_capacity(bytes_in_flight, config.queue_bytes) {
+            Ok(())
+        } else if uploads.stalled_for(now()) >= config.fallback_after {
+            let message = "The bucket that acknowledges writes to this topic is unavailable.";
+            Err(LeaderAppendError::rejected(ErrorCode::NotEnoughReplicas, message))
+        } else {
+            Err(LeaderAppendError::Blocked(Backpressure::UploadQueue))
+        }
     }
 
     /// Returns whether the ack mode is being switched, or the WAL epoch has records that are not in the bucket yet.
-    pub(super) fn has_pending_object_ack_work(&self, replica: &LocalReplica) -> bool {
+    pub(super) fn has_pending_object_ack_work(&self, state: &LeaderState, replica: &LocalReplica) -> bool {
         match replica.config().wal_ack {
-            WalAck::Replica => self.wal_epoch.is_some(),
+            WalAck::Replica => self.epoch.is_some(),
             WalAck::Object => {
                 let is_uploaded = |epoch: WalEpochProgress| {
                     epoch.durable_end >= replica.log.log_end_offset() && epoch.unrecorded_start().is_none()
                 };
-                self.state.ack_rule().waits_for_replicas()
-                    || !self.wal_epoch.is_some_and(|epoch| epoch.is_open() && is_uploaded(epoch))
+                state.ack_rule().waits_for_replicas()
+                    || !self.epoch.is_some_and(|epoch| epoch.is_open() && is_uploaded(epoch))
             }
         }
     }
 
     /// Schedules an upload if the WAL epoch has records that could not be enqueued earlier.
-    pub(super) fn schedule_wal_epoch_backlog(&mut self, replica: &LocalReplica) {
+    pub(in crate::partition) fn schedule_backlog(&mut self, replica: &LocalReplica) {
         let has_backlog =
             |epoch: WalEpochProgress| epoch.is_catching_up() || epoch.enqueued_end < replica.log.log_end_offset();
-        if self.wal_epoch.is_some_and(|epoch| !epoch.is_closing() && has_backlog(epoch)) {
+        if self.epoch.is_some_and(|epoch| !epoch.is_closing() && has_backlog(epoch)) {
             self.schedule_upload(replica);
         }
     }
 
     /// Moves between `CatchingUp` and `Converging`, depending on whether the next record is in memory.
-    pub(super) fn catch_up_wal_epoch(&mut self, replica: &LocalReplica) -> DiskBacklog {
-        let Some(epoch) = &mut self.wal_epoch else { return DiskBacklog::None };
+    pub(super) fn catch_up_wal_epoch(&mut self, state: &mut LeaderState, replica: &LocalReplica) -> DiskBacklog {
+        let Some(epoch) = &mut self.epoch else { return DiskBacklog::None };
         match epoch.phase {
             Phase::CatchingUp | Phase::Converging(_) if epoch.is_next_record_cold(&replica.log) => {
                 epoch.phase = Phase::CatchingUp;
                 return DiskBacklog::Pending;
             }
-            Phase::CatchingUp => self.begin_converging(replica),
+            Phase::CatchingUp => self.begin_converging(state, replica),
             Phase::Converging(_) | Phase::Open | Phase::Closing => {}
         }
         DiskBacklog::None
     }
 
-    fn begin_converging(&mut self, replica: &LocalReplica) {
-        let Some(epoch) = &mut self.wal_epoch else { return };
+    fn begin_converging(&mut self, state: &mut LeaderState, replica: &LocalReplica) {
+        let Some(epoch) = &mut self.epoch else { return };
         let until = clock() + replica.context.config.wal.fallback_after;
         epoch.phase = Phase::Converging(UploadTarget { end: replica.log.log_end_offset(), deadline: until });
-        self.maybe_finish_converging(replica);
+        self.maybe_finish_converging(state, replica);
     }
 
     /// Makes acks=all wait for the bucket too, once uploads keep up with the log. The bucket then soon has every
     /// acknowledged record and can take over from the replicas.
-    fn maybe_finish_converging(&mut self, replica: &LocalReplica) {
-        let Some(epoch) = &mut self.wal_epoch else { return };
+    fn maybe_finish_converging(&mut self, state: &mut LeaderState, replica: &LocalReplica) {
+        let Some(epoch) = &mut self.epoch else { return };
         let Phase::Converging(target) = epoch.phase else { return };
         match target.check(&(epoch.durable_end..replica.log.log_end_offset()), clock()) {
             UploadTargetStatus::Pending => {}
-            UploadTargetStatus::Expired => self.begin_converging(replica),
+            UploadTargetStatus::Expired => self.begin_converging(state, replica),
             UploadTargetStatus::CaughtUp => {
                 epoch.phase = Phase::Open;
                 let rule = AckRule::Both { uploaded_offset: epoch.durable_end };
-                replica.advance_high_watermark(self.state.set_ack_rule(rule, clock()));
+                replica.advance_high_watermark(state.set_ack_rule(rule, clock()));
             }
         }
     }
 
     /// Stops waiting for a slow bucket during a switch of the ack mode, as long as replicas may still acknowledge
     /// alone. The WAL epoch then has to converge again (R19).
-    pub(super) fn maybe_bypass_slow_bucket(&mut self, replica: &LocalReplica) {
+    pub(in crate::partition) fn maybe_bypass_slow_bucket(&mut self, state: &mut LeaderState, replica: &LocalReplica) {
         let is_awaited = |epoch: WalEpochProgress| epoch.is_open() && epoch.durable_end < replica.log.log_end_offset();
-        if !self.wal_epoch.is_some_and(is_awaited) || !self.upload.as_ref().is_some_and(UploadProgress::is_in_fallback)
-        {
+        if !self.epoch.is_some_and(is_awaited) || !self.upload.as_ref().is_some_and(UploadProgress::is_in_fallback) {
             return;
         }
         let may_bypass = replica.context.metadata.with_image(|image| {
             image.partition(&replica.key).is_some_and(|record| {
-                record.leader_epoch == self.state.leader_epoch() && self.state.can_ack_without_bucket(record.wal_ack)
+                record.leader_epoch == state.leader_epoch() && state.can_ack_without_bucket(record.wal_ack)
             })
         });
         if may_bypass {
@@ -281,19 +301,19 @@ impl Leader {
                 topic = %replica.topic, partition = %replica.key.partition,
                 "uploads are slow; acks=all waits only for replicas until they catch up"
             );
-            replica.advance_high_watermark(self.state.set_ack_rule(AckRule::Replicas, clock()));
-            self.begin_converging(replica);
+            replica.advance_high_watermark(state.set_ack_rule(AckRule::Replicas, clock()));
+            self.begin_converging(state, replica);
         }
     }
 
     /// Enqueues the WAL epoch's missing records from memory, as far as the upload queue has space.
-    pub(super) fn enqueue_sequenced(&mut self, replica: &LocalReplica) -> DiskBacklog {
+    pub(super) fn enqueue_sequenced(&mut self, state: &LeaderState, replica: &LocalReplica) -> DiskBacklog {
         let log = &replica.log;
-        while let Some(epoch) = self.wal_epoch.filter(|epoch| epoch.enqueued_end < log.log_end_offset()) {
+        while let Some(epoch) = self.epoch.filter(|epoch| epoch.enqueued_end < log.log_end_offset()) {
             let Some(lease) = log.lease(epoch.enqueued_end, UPLOAD_RANGE_BYTES_MAX) else {
                 return DiskBacklog::Pending;
             };
-            if self.try_enqueue(replica, lease, replica.context.config.wal.queue_bytes) == QueueSpace::Blocked {
+            if self.try_enqueue(state, replica, lease, replica.context.config.wal.queue_bytes) == QueueSpace::Blocked {
                 break;
             }
         }
@@ -301,8 +321,14 @@ impl Leader {
     }
 
     /// Enqueues the next range, unless the broker would then have more than `queue_bytes` in flight.
-    pub fn try_enqueue(&mut self, replica: &LocalReplica, lease: LeasedBatches, queue_bytes: usize) -> QueueSpace {
-        let Some(epoch) = self.wal_epoch.as_mut().filter(|epoch| !epoch.is_closing()) else {
+    pub(in crate::partition) fn try_enqueue(
+        &mut self,
+        state: &LeaderState,
+        replica: &LocalReplica,
+        lease: LeasedBatches,
+        queue_bytes: usize,
+    ) -> QueueSpace {
+        let Some(epoch) = self.epoch.as_mut().filter(|epoch| !epoch.is_closing()) else {
             return QueueSpace::Blocked;
         };
         assert!(
@@ -320,15 +346,20 @@ impl Leader {
         if let Some(upload) = self.upload.as_mut().filter(|upload| upload.enqueued_end() < lease.next) {
             upload.on_enqueued(lease.next, clock());
         }
-        replica.context.uploads.push_range(UploadStream::Sequenced, self.ready_range(replica, lease));
+        replica.context.uploads.push_range(UploadStream::Sequenced, self.ready_range(state, replica, lease));
         QueueSpace::Available
     }
 
     /// Handles a slice that is durable together with everything before it in the sequenced stream.
-    pub(super) fn on_sequenced_slice_durable(&mut self, replica: &LocalReplica, slice: &IndexedSlice) {
+    pub(super) fn on_sequenced_slice_durable(
+        &mut self,
+        state: &mut LeaderState,
+        replica: &LocalReplica,
+        slice: &IndexedSlice,
+    ) {
         // A successor looks for the records only in the stream that the metadata names (R31).
         let is_in_stream = |epoch: &&mut WalEpochProgress| epoch.stream_epoch == slice.object.stream_epoch;
-        let Some(epoch) = self.wal_epoch.as_mut().filter(is_in_stream) else { return };
+        let Some(epoch) = self.epoch.as_mut().filter(is_in_stream) else { return };
         assert!(
             slice.base == epoch.durable_end,
             "slices of a WAL epoch must be published without gaps: {} after {}",
@@ -339,33 +370,19 @@ impl Leader {
         let slice_bytes = slice.raw_length.into_usize();
         epoch.bytes_in_flight = epoch.bytes_in_flight.saturating_sub(slice_bytes);
         if epoch.is_closing() {
-            self.wal_epoch.take_if(|epoch| epoch.durable_end >= epoch.enqueued_end);
+            self.epoch.take_if(|epoch| epoch.durable_end >= epoch.enqueued_end);
             return;
         }
-        if self.state.ack_rule().uploaded_offset().is_some() {
-            replica.advance_high_watermark(self.state.on_uploaded(epoch.uploaded_offset(), clock()));
+        if state.ack_rule().uploaded_offset().is_some() {
+            replica.advance_high_watermark(state.on_uploaded(epoch.uploaded_offset(), clock()));
         }
-        self.maybe_finish_converging(replica);
-        self.schedule_wal_epoch_backlog(replica);
+        self.maybe_finish_converging(state, replica);
+        self.schedule_backlog(replica);
     }
 
     /// See [`WalEpochProgress::skip_to`].
-    pub fn skip_deleted_records(&mut self, offset: Offset) -> QueueSpace {
-        let space = self.wal_epoch.as_mut().map_or(QueueSpace::Available, |epoch| epoch.skip_to(offset));
-        self.transfers.is_repairing_wal = self.wal_epoch.is_some_and(WalEpochProgress::is_repairing);
-        space
-    }
-
-    /// Proposes to switch the ack mode if the bucket or the ISR is ready to take over. `epoch_start` is the start
-    /// offset of the current WAL epoch.
-    pub fn maybe_propose_ack_switch(&mut self, replica: &LocalReplica, switch: AckSwitch, epoch_start: Offset) {
-        if let Some(proposal) = self.state.maybe_propose_ack_switch(switch, epoch_start, clock()) {
-            info!(
-                topic = %replica.topic, partition = %replica.key.partition, remote.wal.ack = switch.to.name(),
-                "proposing to switch the ack mode"
-            );
-            replica.propose(proposal);
-        }
+    pub(in crate::partition) fn skip_deleted_records(&mut self, offset: Offset) -> QueueSpace {
+        self.epoch.as_mut().map_or(QueueSpace::Available, |epoch| epoch.skip_to(offset))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The leader's uploads to the remote WAL: turning appended records into ranges, and handling the results.
 //!
-//! This file covers best-effort uploads, which only serve replication, and the fill objects of new replicas.
-//! `object_ack` covers uploads that acknowledge writes.
+//! This file covers best-effort uploads, which only serve replication. `object_ack` covers uploads that acknowledge
+//! writes.
 
 use std::time::Duration;
 
@@ -10,16 +10,14 @@ use sakia_log::LeasedBatches;
 use sakia_metadata::image::WalAck;
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::wal::pack::ReadyRange;
-use sakia_replication::limits::FILL_OBJECT_BYTES;
-use sakia_replication::{FallbackReason, IndexedSlice, ReplicaFill, UploadProgress};
+use sakia_replication::{FallbackReason, IndexedSlice, LeaderState, UploadProgress};
 use usize_cast::FromUsize;
 
+use super::LeaderWal;
 use super::direct_replication::DirectReplication;
 use super::object_ack::{DiskBacklog, WalEpochProgress};
-use super::{FillRead, Leader, new_replicas};
 use crate::partition::messages::{FailedUpload, ReplicationPath};
 use crate::partition::{LocalReplica, clock};
-use crate::shard::fill_queue::FillId;
 use crate::shard::upload_queue::UploadStream;
 
 /// The maximum size of one range. More appended data is split into several ranges.
@@ -45,7 +43,13 @@ pub(super) fn begin_uploads(replica: &LocalReplica) -> UploadProgress {
     UploadProgress::new(replica.log.log_end_offset(), replica.context.config.wal.fallback_after)
 }
 
-impl Leader {
+/// Returns the number of followers for which an upload saves cross-zone traffic.
+fn cross_zone_followers(state: &LeaderState, replica: &LocalReplica) -> usize {
+    let readers = state.followers().iter().filter(|follower| follower.accepts_references());
+    replica.context.metadata.count_possibly_in_other_zone(readers.map(|follower| follower.broker))
+}
+
+impl LeaderWal {
     /// Puts the partition in the upload queue, unless it is already there or is not uploaded.
     pub fn schedule_upload(&mut self, replica: &LocalReplica) {
         if self.upload.is_some() && !self.is_upload_scheduled {
@@ -56,10 +60,10 @@ impl Leader {
 
     /// Applies a change of the topic config or of the replicas to future appends. Ranges that were already enqueued are
     /// still uploaded, and followers replicate directly until they reach the first uploaded record (R12).
-    pub(super) fn start_or_stop_uploads(&mut self, replica: &LocalReplica) {
+    pub(in crate::partition) fn start_or_stop_uploads(&mut self, replica: &LocalReplica) {
         let metadata = &replica.context.metadata;
         let replicas = metadata.with_image(|image| image.partition(&replica.key).map(|record| record.replicas.len()));
-        let should_upload = should_upload(replica, self.wal_epoch, replicas.unwrap_or(0));
+        let should_upload = should_upload(replica, self.epoch, replicas.unwrap_or(0));
         if should_upload != self.upload.is_some() {
             // Direct replication counts as a fallback only while the partition is uploaded.
             self.direct_replication = DirectReplication::default();
@@ -79,7 +83,7 @@ impl Leader {
 
     /// Object acknowledgement and read replicas need every record in the bucket.
     fn needs_bucket(&self, replica: &LocalReplica) -> bool {
-        replica.config().wal_ack == WalAck::Object || self.wal_epoch.is_some() || !self.read_replicas.is_empty()
+        replica.config().wal_ack == WalAck::Object || self.epoch.is_some() || self.has_read_replicas
     }
 
     /// Returns whether the leader may choose the path.
@@ -93,12 +97,6 @@ impl Leader {
             && !replica.config().wal_adaptive
             && !self.needs_bucket(replica)
             && replica.log.bytes() > 0
-    }
-
-    /// Returns the number of followers for which an upload saves cross-zone traffic.
-    fn cross_zone_followers(&self, replica: &LocalReplica) -> usize {
-        let readers = self.state.followers().iter().filter(|follower| follower.accepts_references());
-        replica.context.metadata.count_possibly_in_other_zone(readers.map(|follower| follower.broker))
     }
 
     /// Replicates directly for a while, if the topic allows it, because the bucket would throttle a producer.
@@ -115,23 +113,26 @@ impl Leader {
     }
 
     /// Returns the path that new records take.
-    pub(super) fn replication_path(&self, replica: &LocalReplica) -> ReplicationPath {
-        let is_uploaded = self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback());
-        if is_uploaded { self.chosen_path(replica) } else { ReplicationPath::Direct }
+    pub(in crate::partition) fn replication_path(&self, replica: &LocalReplica) -> ReplicationPath {
+        if self.is_uploading() { self.chosen_path(replica) } else { ReplicationPath::Direct }
     }
 
     /// Enqueues the records that are in memory and have not been enqueued yet. Called for each scheduled partition.
-    pub fn enqueue_uploads(&mut self, replica: &LocalReplica) -> DiskBacklog {
+    pub(in crate::partition) fn enqueue_uploads(
+        &mut self,
+        state: &mut LeaderState,
+        replica: &LocalReplica,
+    ) -> DiskBacklog {
         self.is_upload_scheduled = false;
-        let backlog = self.catch_up_wal_epoch(replica);
-        if self.wal_epoch.is_some_and(WalEpochProgress::takes_appends) {
-            return self.enqueue_sequenced(replica);
+        let backlog = self.catch_up_wal_epoch(state, replica);
+        if self.epoch.is_some_and(WalEpochProgress::takes_appends) {
+            return self.enqueue_sequenced(state, replica);
         }
-        self.enqueue_best_effort(replica);
+        self.enqueue_best_effort(state, replica);
         backlog
     }
 
-    fn enqueue_best_effort(&mut self, replica: &LocalReplica) {
+    fn enqueue_best_effort(&mut self, state: &LeaderState, replica: &LocalReplica) {
         let log = &replica.log;
         let context = &replica.context;
         self.bypass_until.take_if(|until| clock() >= *until);
@@ -143,20 +144,20 @@ impl Leader {
             match path {
                 ReplicationPath::RemoteWal | ReplicationPath::RemoteWalOnly => {
                     upload.on_enqueued(lease.next, clock());
-                    context.uploads.push_range(UploadStream::BestEffort, self.ready_range(replica, lease));
+                    context.uploads.push_range(UploadStream::BestEffort, self.ready_range(state, replica, lease));
                     continue;
                 }
                 ReplicationPath::Bypassed => {
                     upload.bypass_to(lease.next, FallbackReason::LimitedProducer);
-                    let cross_zone = self.cross_zone_followers(replica);
+                    let cross_zone = cross_zone_followers(state, replica);
                     context.metrics.bypassed_bytes.add(u64::from_usize(bytes));
                     context.metrics.bypassed_cross_zone_bytes.add(u64::from_usize(bytes * cross_zone));
                 }
                 ReplicationPath::Direct => {
                     upload.bypass_to(lease.next, FallbackReason::Adaptive);
                     let interval = context.metadata.broker_config().current().wal.upload_interval;
-                    let followers = self.state.followers().len();
-                    let cross_zone = self.cross_zone_followers(replica);
+                    let followers = state.followers().len();
+                    let cross_zone = cross_zone_followers(state, replica);
                     context.uploads.record_direct_load(LoadSample::new(
                         bytes,
                         followers,
@@ -167,7 +168,7 @@ impl Leader {
                 }
             }
             // Records that are not written yet wake the fetches when they are.
-            if lease.base < self.state.written_offset() {
+            if lease.base < state.written_offset() {
                 replica.wake_replica_fetches();
             }
         }
@@ -179,11 +180,11 @@ impl Leader {
         }
     }
 
-    pub(super) fn ready_range(&self, replica: &LocalReplica, lease: LeasedBatches) -> ReadyRange {
+    pub(super) fn ready_range(&self, state: &LeaderState, replica: &LocalReplica, lease: LeasedBatches) -> ReadyRange {
         ReadyRange {
             key: replica.key,
             leader_epoch: lease.leader_epoch,
-            generation: self.state.generation(),
+            generation: replica.generation(),
             base: lease.base,
             next: lease.next,
             max_timestamp_ms: lease.max_timestamp_ms,
@@ -191,8 +192,8 @@ impl Leader {
             log_start: replica.log.log_start_offset(),
             bytes: lease.bytes,
             compression: replica.config().wal_compression,
-            followers: self.state.followers().iter().map(|follower| follower.broker).collect(),
-            cross_zone_followers: self.is_adaptive(replica).then(|| self.cross_zone_followers(replica)),
+            followers: state.followers().iter().map(|follower| follower.broker).collect(),
+            cross_zone_followers: self.is_adaptive(replica).then(|| cross_zone_followers(state, replica)),
             shard: replica.context.shard_id.index(),
             offered_at: clock(),
         }
@@ -201,12 +202,13 @@ impl Leader {
     /// Handles a slice that is durable in the bucket. `generation` is the one in which it was enqueued.
     pub(in crate::partition) fn on_slice_published(
         &mut self,
+        state: &mut LeaderState,
         replica: &LocalReplica,
         generation: u64,
         slice: IndexedSlice,
     ) {
         // A WAL epoch that is catching up uploads old records, which no follower needs and which would evict new ones.
-        let is_backlog = slice.object.is_sequenced() && self.wal_epoch.is_some_and(WalEpochProgress::is_catching_up);
+        let is_backlog = slice.object.is_sequenced() && self.epoch.is_some_and(WalEpochProgress::is_catching_up);
         if !is_backlog {
             replica.index_slice(generation, slice);
         }
@@ -217,7 +219,7 @@ impl Leader {
             upload.on_published(slice.base, slice.next);
         }
         if slice.object.is_sequenced() {
-            self.on_sequenced_slice_durable(replica, &slice);
+            self.on_sequenced_slice_durable(state, replica, &slice);
         }
         replica.wake_replica_fetches();
     }
@@ -234,51 +236,9 @@ impl Leader {
     }
 
     /// Returns whether everything that was appended has been uploaded or abandoned.
-    pub(in crate::partition) fn are_uploads_done(&self, replica: &LocalReplica) -> bool {
+    pub(in crate::partition) fn are_uploads_done(&self, state: &LeaderState, replica: &LocalReplica) -> bool {
         !self.is_upload_scheduled
             && self.upload.as_ref().is_none_or(|upload| upload.in_flight() == upload.enqueued_end())
-            && !self.has_pending_object_ack_work(replica)
-    }
-
-    /// Returns what to read for a scheduled fill, after which the caller must call [`Self::begin_fill_upload`] or
-    /// clear `is_scheduled` with [`Self::update_fill`]. Returns `None` if nothing may be uploaded now. A later fetch
-    /// then schedules the fill again.
-    pub fn next_fill_read(&mut self, replica: &LocalReplica, id: FillId) -> Option<FillRead> {
-        let now = clock();
-        let throttle = self.throttle(replica, id.follower, now);
-        let may_upload = !replica.context.fills.is_suspended(now) && throttle.leader_delay(replica, now).is_none();
-        let fill = self.fill(id)?;
-        let from = if may_upload { fill.next_upload(replica.log.written_offset()) } else { None };
-        fill.is_scheduled = from.is_some();
-        Some(FillRead { from: from?, bytes_max: throttle.limit_send(FILL_OBJECT_BYTES) })
-    }
-
-    /// Returns the ranges to upload as one fill object, or `None` if the replica no longer needs them. The batches must
-    /// be contiguous and belong to one leader epoch.
-    pub fn begin_fill_upload(
-        &mut self,
-        replica: &LocalReplica,
-        id: FillId,
-        batches: Vec<LeasedBatches>,
-    ) -> Option<Vec<ReadyRange>> {
-        let now = clock();
-        if !new_replicas::begin_upload(self.fill(id)?, replica, &batches) {
-            return None;
-        }
-        let bytes = batches.iter().map(|lease| lease.bytes.len()).sum();
-        self.throttle(replica, id.follower, now).record_leader_bytes(replica, bytes, now);
-        Some(batches.into_iter().map(|lease| self.ready_range(replica, lease)).collect())
-    }
-
-    /// Reports the outcome of a read or an upload to a fill, unless the fill has ended.
-    pub fn update_fill(&mut self, replica: &LocalReplica, id: FillId, update: impl FnOnce(&mut ReplicaFill)) {
-        if let Some(fill) = self.fill(id) {
-            update(fill);
-            replica.wake_replica_fetches();
-        }
-    }
-
-    fn fill(&mut self, id: FillId) -> Option<&mut ReplicaFill> {
-        if id.generation == self.state.generation() { self.fills.get_mut(id.follower) } else { None }
+            && !self.has_pending_object_ack_work(state, replica)
     }
 }

@@ -23,7 +23,7 @@ const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The followers of one leader that receive records although the partition is uploaded. Bounded by its replicas.
 #[derive(Default)]
-pub(super) struct DirectReplication {
+pub(in crate::partition) struct DirectReplication {
     /// The followers in a fallback, each with its latest cause.
     followers: BTreeMap<BrokerId, FallbackReason>,
     /// Counts the partition in the fallback gauge while `followers` is not empty.
@@ -65,14 +65,14 @@ impl DirectReplication {
     }
 
     /// Records that `follower` was sent references or is no longer live.
-    pub(super) fn leave(&mut self, follower: BrokerId) {
+    pub(in crate::partition) fn leave(&mut self, follower: BrokerId) {
         if self.end_fallback(follower) | self.adaptive.remove(&follower).is_some() {
             self.episodes.pause(follower, clock());
         }
     }
 
     /// Records that `follower` has caught up, which ends a fallback but says nothing about the chosen path.
-    pub(super) fn on_caught_up(&mut self, follower: BrokerId) {
+    pub(in crate::partition) fn on_caught_up(&mut self, follower: BrokerId) {
         if self.end_fallback(follower) && !self.adaptive.contains_key(&follower) {
             self.episodes.pause(follower, clock());
         }
@@ -88,7 +88,7 @@ impl DirectReplication {
     }
 
     /// Calls [`Self::leave`] for every follower that is no longer live.
-    pub(super) fn retain_live(&mut self, is_live: impl Fn(&BrokerId) -> bool) {
+    pub(in crate::partition) fn retain_live(&mut self, is_live: impl Fn(&BrokerId) -> bool) {
         let offline: Vec<BrokerId> =
             self.followers.keys().chain(self.adaptive.keys()).copied().filter(|follower| !is_live(follower)).collect();
         offline.into_iter().for_each(|follower| self.leave(follower));

@@ -9,11 +9,15 @@ use sakia_log::LeasedBatches;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_remote::wal::fetch_tags::FetchPreference;
+use sakia_remote::wal::pack::ReadyRange;
 use sakia_replication::fetch_plan::FetchPlanContext;
-use sakia_replication::{FetchPlan, FillStart, ReplicaFetch, ReplicaFill, ResponseBudget};
+use sakia_replication::limits::FILL_OBJECT_BYTES;
+use sakia_replication::{FetchPlan, FillStart, LeaderState, ReplicaFetch, ReplicaFill, ResponseBudget};
 
-use crate::partition::LocalReplica;
+use super::LeaderWal;
 use crate::partition::remote_reader::RemoteLog;
+use crate::partition::throttle::SendThrottle;
+use crate::partition::{LocalReplica, clock};
 use crate::shard::fill_queue::FillId;
 
 /// Returns whether `broker` has a new replica: one that a reassignment adds or that has lost its log, and that has not
@@ -31,7 +35,7 @@ pub struct FillRead {
 
 /// The new replicas of a partition. The list is almost always empty.
 #[derive(Default)]
-pub(super) struct ReplicaFills(Vec<ReplicaFill>);
+pub(in crate::partition) struct ReplicaFills(Vec<ReplicaFill>);
 
 impl ReplicaFills {
     /// Starts and ends fills according to a partition record.
@@ -44,20 +48,25 @@ impl ReplicaFills {
         }
     }
 
-    pub(super) fn contains(&self, broker: BrokerId) -> bool {
+    pub(in crate::partition) fn contains(&self, broker: BrokerId) -> bool {
         self.0.iter().any(|fill| fill.broker == broker)
     }
 
-    pub(super) fn is_uploading(&self) -> bool {
+    pub(in crate::partition) fn is_uploading(&self) -> bool {
         self.0.iter().any(ReplicaFill::is_uploading)
     }
 
-    pub(super) fn get_mut(&mut self, broker: BrokerId) -> Option<&mut ReplicaFill> {
+    fn get_mut(&mut self, broker: BrokerId) -> Option<&mut ReplicaFill> {
         self.0.iter_mut().find(|fill| fill.broker == broker)
     }
 
     /// Decides whether a follower may copy from its fetch offset (R29).
-    pub(super) fn check_start(&mut self, replica: &LocalReplica, fetch: &ReplicaFetch, now: Duration) -> FillStart {
+    pub(in crate::partition) fn check_start(
+        &mut self,
+        replica: &LocalReplica,
+        fetch: &ReplicaFetch,
+        now: Duration,
+    ) -> FillStart {
         let Some(fill) = self.get_mut(fetch.broker) else { return FillStart::Proceed };
         fill.check_start(fetch, || RemoteLog::of(replica).first_offset_of_new_replica(), now)
     }
@@ -66,7 +75,7 @@ impl ReplicaFills {
     /// and while fill objects cannot be used (R30).
     ///
     /// `memory_bytes` is the replica's share of the follower's memory, or `None` if it is throttled.
-    pub(super) fn plan(
+    pub(in crate::partition) fn plan(
         &mut self,
         replica: &LocalReplica,
         fetch: &ReplicaFetch,
@@ -89,9 +98,50 @@ impl ReplicaFills {
     }
 }
 
+impl LeaderWal {
+    /// See [`Leader::next_fill_read`](crate::partition::Leader::next_fill_read).
+    pub(in crate::partition) fn next_fill_read(
+        &mut self,
+        replica: &LocalReplica,
+        id: FillId,
+        throttle: SendThrottle,
+    ) -> Option<FillRead> {
+        let now = clock();
+        let may_upload = !replica.context.fills.is_suspended(now) && throttle.leader_delay(replica, now).is_none();
+        let fill = self.fill(replica, id)?;
+        let from = if may_upload { fill.next_upload(replica.log.written_offset()) } else { None };
+        fill.is_scheduled = from.is_some();
+        Some(FillRead { from: from?, bytes_max: throttle.limit_send(FILL_OBJECT_BYTES) })
+    }
+
+    /// See [`Leader::begin_fill_upload`](crate::partition::Leader::begin_fill_upload).
+    pub(in crate::partition) fn begin_fill_upload(
+        &mut self,
+        state: &LeaderState,
+        replica: &LocalReplica,
+        id: FillId,
+        batches: Vec<LeasedBatches>,
+    ) -> Option<Vec<ReadyRange>> {
+        let is_needed = begin_upload(self.fill(replica, id)?, replica, &batches);
+        is_needed.then(|| batches.into_iter().map(|lease| self.ready_range(state, replica, lease)).collect())
+    }
+
+    /// Reports the outcome of a read or an upload to a fill, unless the fill has ended.
+    pub fn update_fill(&mut self, replica: &LocalReplica, id: FillId, update: impl FnOnce(&mut ReplicaFill)) {
+        if let Some(fill) = self.fill(replica, id) {
+            update(fill);
+            replica.wake_replica_fetches();
+        }
+    }
+
+    fn fill(&mut self, replica: &LocalReplica, id: FillId) -> Option<&mut ReplicaFill> {
+        if id.generation == replica.generation() { self.fills.get_mut(id.follower) } else { None }
+    }
+}
+
 /// Starts the upload of `batches`, unless the replica has received them directly while they were read. Returns whether
 /// they are to be uploaded.
-pub(super) fn begin_upload(fill: &mut ReplicaFill, replica: &LocalReplica, batches: &[LeasedBatches]) -> bool {
+fn begin_upload(fill: &mut ReplicaFill, replica: &LocalReplica, batches: &[LeasedBatches]) -> bool {
     fill.is_scheduled = false;
     let Some((first, last)) = batches.first().zip(batches.last()) else { return false };
     let offsets = first.base..last.next;
