@@ -47,6 +47,10 @@ pub trait Binary: Sized {
     fn put(&self, out: &mut Vec<u8>);
 
     /// Decodes a value and advances `input` past it.
+    ///
+    /// # Errors
+    /// A [`DecodeError`] if the input is truncated or is not a valid encoding. The position of `input` is then
+    /// unspecified.
     fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError>;
 }
 
@@ -57,6 +61,9 @@ pub fn encode(value: &impl Binary) -> Vec<u8> {
 }
 
 /// Decodes a value that must fill `bytes` exactly.
+///
+/// # Errors
+/// [`DecodeError::Trailing`] if bytes remain after the value, or any error from [`Binary::take`].
 pub fn decode<T: Binary>(bytes: &[u8]) -> Result<T, DecodeError> {
     Cursor::new(bytes).read_to_end(T::take)
 }
@@ -82,6 +89,10 @@ impl Format {
     }
 
     /// Verifies the framing, and decodes the body with `take_body`, which must consume all of it.
+    ///
+    /// # Errors
+    /// A [`DecodeError`] if `bytes` is truncated, has the wrong checksum, magic or version, or has bytes left after the
+    /// body. An error from `take_body` is returned unchanged.
     pub fn decode<T>(
         &self,
         bytes: &[u8],
@@ -114,16 +125,23 @@ impl<'a> Cursor<'a> {
         self.rest.is_empty()
     }
 
+    /// # Errors
+    /// Returns the error of [`Binary::take`] if the input is truncated or is not a valid encoding of `T`.
     pub fn read<T: Binary>(&mut self) -> Result<T, DecodeError> {
         T::take(self)
     }
 
     /// Decodes a value with `take`, and checks that no bytes remain.
+    ///
+    /// # Errors
+    /// [`DecodeError::Trailing`] if bytes remain, or any error from `take`.
     pub fn read_to_end<T>(mut self, take: impl FnOnce(&mut Self) -> Result<T, DecodeError>) -> Result<T, DecodeError> {
         let value = take(&mut self)?;
         if self.is_empty() { Ok(value) } else { Err(DecodeError::Trailing(self.rest.len())) }
     }
 
+    /// # Errors
+    /// [`DecodeError::Truncated`] if fewer than `len` bytes remain. The cursor then does not advance.
     #[inline]
     pub fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         self.rest.split_off(..len).ok_or(DecodeError::Truncated)
@@ -134,18 +152,29 @@ impl<'a> Cursor<'a> {
     }
 
     /// Reads the `u32` count of the elements or bytes that follow.
+    ///
+    /// # Errors
+    /// [`DecodeError::Truncated`] if the count is incomplete or exceeds the number of bytes that remain.
     pub fn count(&mut self) -> Result<usize, DecodeError> {
         let count: u32 = self.read()?;
         self.check_count(count.into())
     }
 
     /// Like [`Self::count`], for a count that is an unsigned varint.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::uvarint`], or [`DecodeError::Truncated`] if the count exceeds the number of bytes
+    /// that remain.
     pub fn varint_count(&mut self) -> Result<usize, DecodeError> {
         let count = self.uvarint()?;
         self.check_count(count)
     }
 
     /// Reads the output of [`put_uvarint`].
+    ///
+    /// # Errors
+    /// [`DecodeError::Truncated`] if the input ends within the varint, or [`DecodeError::Invalid`] if it exceeds 64
+    /// bits.
     pub fn uvarint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
         for shift in (0..u64::BITS).step_by(7) {

@@ -143,6 +143,9 @@ impl FetchResponseWriter {
     }
 
     /// Like [`Self::new`], but reuses the allocation of `buffer`, which must be empty.
+    ///
+    /// # Errors
+    /// [`WireError::TooLarge`] if `topic_count` exceeds `i32::MAX`.
     pub fn with_buffer(
         buffer: BytesMut,
         version: i16,

@@ -90,6 +90,9 @@ pub fn encode_response_header(w: &mut Writer, api_key: ApiKey, api_version: i16,
 }
 
 /// Decodes a response header, returns its correlation ID and leaves `r` at the start of the body.
+///
+/// # Errors
+/// A [`WireError`] if the header is truncated or its tagged fields are malformed.
 pub fn decode_response_header(r: &mut Reader<'_>, api_key: ApiKey, api_version: i16) -> Result<i32, WireError> {
     let correlation_id = r.i32()?;
     r.set_form(Form::of(api_key.response_header_version(api_version), 1));
@@ -122,7 +125,10 @@ pub fn encode_response<T: Encode>(
     encode_response_within(api_key, api_version, correlation_id, body, usize::MAX)
 }
 
-/// Like [`encode_response`], but fails with [`WireError::TooManyElements`] as soon as it exceeds `elements_max`.
+/// Like [`encode_response`], but with a limit on the number of elements.
+///
+/// # Errors
+/// [`WireError::TooManyElements`] as soon as the response exceeds `elements_max`, or any error of [`encode_response`].
 pub fn encode_response_within<T: Encode>(
     api_key: ApiKey,
     api_version: i16,

@@ -51,6 +51,10 @@ pub struct Continuation {
 impl Continuation {
     /// Continues a log that ends at `position` with the records of a Fetch response, whose last batch may be truncated.
     /// Checksums are left to the broker that appends the batches.
+    ///
+    /// # Errors
+    /// A [`ContinuationError`] if a batch overlaps the log or follows a gap that is too large, or if an unreadable
+    /// batch comes before any that advances the log.
     pub fn new(position: Offset, mut records: Bytes) -> Result<Self, ContinuationError> {
         let mut batches = headers(&records);
         let mut end = position;
@@ -83,6 +87,9 @@ impl Continuation {
 
     /// Continues a log that ends at `position` up to `end`, first with `markers` and then with fillers. The markers end
     /// transactions whose own markers the source may have deleted.
+    ///
+    /// # Errors
+    /// [`ContinuationError::GapTooLarge`] if `end` is more than `GAP_OFFSETS_MAX` offsets after `position`.
     ///
     /// # Panics
     /// Panics if the gap has fewer offsets than there are markers.

@@ -282,6 +282,9 @@ pub trait Driver {
     fn turn(&mut self, wait: Wait, completions: &mut Vec<Completion>);
     /// Binds a listener with `SO_REUSEPORT` and returns its handle number and bound address, including the assigned
     /// port if port 0 was requested.
+    ///
+    /// # Errors
+    /// Returns the OS error, such as `AddrInUse`, or `AddrNotAvailable` if the address is not one of this machine.
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)>;
     /// Implements [`crate::Stream::buffer_in_kernel`].
     fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize;

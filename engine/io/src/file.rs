@@ -62,6 +62,9 @@ impl File {
     }
 
     /// Returns the file size in bytes.
+    ///
+    /// # Errors
+    /// Returns the OS error if the file's metadata cannot be read.
     pub async fn size(&self) -> io::Result<u64> {
         match submit(Op::Size { file: self.handle.clone() }).await {
             Outcome::Size(size) => size,
@@ -71,7 +74,10 @@ impl File {
 
     /// Writes all of `blocks` at `position`, which must be a multiple of `BLOCK`.
     ///
-    /// If the write fails or the future is dropped, any subset of the data may have been written.
+    /// If the future is dropped, any subset of the data may have been written.
+    ///
+    /// # Errors
+    /// Returns the OS error, such as `StorageFull`. Any subset of the data may have been written.
     ///
     /// # Panics
     /// Panics if the range overlaps another in-flight write.
@@ -91,8 +97,11 @@ impl File {
     ///
     /// This is a system call on the shard's thread, unless the kernel throttles writers or a recent write was slow.
     ///
-    /// Once the write has completed, the data survives a crash of the process. If the write fails or the future is
-    /// dropped, any subset of the data may have been written.
+    /// Once the write has completed, the data survives a crash of the process. If the future is dropped, any
+    /// subset of the data may have been written.
+    ///
+    /// # Errors
+    /// Returns the OS error, such as `StorageFull`. Any subset of the data may have been written.
     pub async fn write_buffered(&self, bytes: Bytes, position: u64) -> io::Result<()> {
         expect_done(submit(Op::WriteBuffered { file: self.handle.clone(), bytes, position }).await)
     }
@@ -106,6 +115,9 @@ impl File {
     }
 
     /// Reads `len` bytes at `position`, or fewer if the file ends first.
+    ///
+    /// # Errors
+    /// Returns the OS error, such as `EIO` for an unreadable block. `ENOMEM` is returned without a retry.
     pub async fn read(&self, position: u64, len: usize) -> io::Result<Bytes> {
         assert!(len <= READ_BYTES_MAX, "read of {len} bytes exceeds READ_BYTES_MAX");
         if len == 0 {
@@ -116,6 +128,9 @@ impl File {
     }
 
     /// Like [`Self::read`], but into a buffer that [`ReadBuffer::for_range`] allocated for this range.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::read`]. The buffer is then dropped.
     pub async fn read_into(&self, buffer: ReadBuffer, position: u64, len: usize) -> io::Result<Bytes> {
         assert_eq!(buffer.filled(), 0, "buffer must be empty");
         assert_eq!(buffer.capacity(), covering_len(position, len), "buffer must fit the range");
@@ -141,6 +156,9 @@ impl File {
     }
 
     /// Truncates the file to `len` bytes, or extends it with zeros.
+    ///
+    /// # Errors
+    /// Returns the OS error, except that the call waits out a shortage of file descriptors.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         let beyond = self.writes.borrow().iter().find(|write| write.end > len).cloned();
         assert!(beyond.is_none(), "truncation to {len} while a write of {beyond:?} is in flight");
@@ -150,12 +168,18 @@ impl File {
     }
 
     /// Preallocates disk space up to `len` without changing the file size.
+    ///
+    /// # Errors
+    /// Returns the OS error, such as `StorageFull` if the disk does not have that much space.
     pub async fn allocate(&self, len: u64) -> io::Result<()> {
         expect_done(submit(Op::Allocate { file: self.handle.clone(), len }).await)
     }
 
     /// Closes the file now if this is the last clone and no operation is in flight. Otherwise the file is closed when
     /// the last reference is dropped.
+    ///
+    /// # Errors
+    /// Returns the OS error of `close`, if this call closes the file.
     pub async fn close(self) -> io::Result<()> {
         match self.handle.into_number() {
             Some(number) => expect_done(submit(Op::Close { number }).await),

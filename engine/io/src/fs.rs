@@ -64,6 +64,8 @@ async fn call_expecting_done(request: FsCall) -> io::Result<()> {
     }
 }
 
+/// # Errors
+/// Returns the OS error, such as `NotFound`. `ENOMEM` is returned without a retry.
 pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     match call(FsCall::ReadFile(path.to_owned())).await? {
         FsResponse::Content(content) => Ok(content),
@@ -88,12 +90,18 @@ pub(crate) fn temp_path(path: &Path) -> PathBuf {
 
 /// Renames `from` to `to`, replacing `to` if it exists. The rename is durable after [`sync_dir`] on both parent
 /// directories.
+///
+/// # Errors
+/// Returns the OS error, such as `NotFound` if `from` or the parent directory of `to` does not exist.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::Rename { from: from.to_owned(), to: to.to_owned() }).await
 }
 
 /// Removes a small file. A large one would occupy a thread that writes depend on, so move it into a directory for
 /// [`remove_dir_all`] instead.
+///
+/// # Errors
+/// Returns the OS error, such as `NotFound` if the file does not exist.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::RemoveFile(path.to_owned())).await
 }
@@ -106,6 +114,10 @@ pub async fn remove_dir_all(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::RemoveDirAll(path.to_owned())).await
 }
 
+/// Creates a directory and its missing parents. An existing directory is not an error.
+///
+/// # Errors
+/// Returns the OS error if a directory cannot be created. Some of its parents may already have been created.
 pub async fn create_dir_all(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::CreateDirAll(path.to_owned())).await
 }
@@ -122,12 +134,19 @@ pub async fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 /// Makes the directory's entries durable.
+///
+/// # Errors
+/// Returns the OS error if the directory cannot be opened or synced. Changes to its entries may then be lost in a
+/// crash.
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::SyncDir(path.to_owned())).await
 }
 
 /// Like [`sync_dir`], for a caller that syncs again and again. It takes no thread that writes depend on, but may queue
 /// behind many calls of [`replace_file`].
+///
+/// # Errors
+/// Returns the same errors as [`sync_dir`].
 pub async fn sync_dir_as_housekeeping(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::SyncDirAsHousekeeping(path.to_owned())).await
 }
@@ -135,11 +154,15 @@ pub async fn sync_dir_as_housekeeping(path: &Path) -> io::Result<()> {
 /// Makes all files and directory entries below `path` durable, by syncing the whole file system that holds it.
 ///
 /// This is much faster than syncing thousands of files, but also waits for the dirty pages of other programs.
-/// It fails if a write to the file system has failed.
+///
+/// # Errors
+/// Returns the OS error if `path` cannot be opened, or if a write to the file system has failed.
 pub async fn sync_file_system(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::SyncFileSystem(path.to_owned())).await
 }
 
+/// # Errors
+/// Returns the OS error if the existence cannot be determined, for example because a parent is not searchable.
 pub async fn exists(path: &Path) -> io::Result<bool> {
     match call(FsCall::Exists(path.to_owned())).await? {
         FsResponse::Exists(exists) => Ok(exists),
@@ -148,6 +171,9 @@ pub async fn exists(path: &Path) -> io::Result<bool> {
 }
 
 /// Returns the size and the free space of the file system that holds `path`.
+///
+/// # Errors
+/// Returns the OS error, such as `NotFound` if `path` does not exist.
 pub async fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     match call(FsCall::Space(path.to_owned())).await? {
         FsResponse::Space(space) => Ok(space),

@@ -262,7 +262,11 @@ impl<T: Send> Sender<T> {
         Sender(Arc::new(Mapped { inner: self.clone(), wrap }))
     }
 
-    /// Sends a value without waiting, or returns it if the mailbox is full or the receiver was dropped.
+    /// Sends a value without waiting.
+    ///
+    /// # Errors
+    /// [`TrySendError::Full`] if the mailbox is full, or [`TrySendError::Closed`] if the receiver was dropped. Both
+    /// contain the value.
     pub fn try_send(&self, value: T) -> Result<(), TrySendError<T>> {
         self.try_put(value, WakeReceiver::Yes)
     }
@@ -270,6 +274,9 @@ impl<T: Send> Sender<T> {
     /// Like [`Self::try_send`], but does not wake the receiver, which sees the value at its next wakeup or poll.
     ///
     /// Use this when the receiver is known to poll soon. Waking another thread costs more than handling most messages.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::try_send`].
     pub fn try_send_without_wake(&self, value: T) -> Result<(), TrySendError<T>> {
         self.try_put(value, WakeReceiver::No)
     }

@@ -31,6 +31,10 @@ pub struct Listener {
 }
 
 impl Listener {
+    /// Binds a listener with `SO_REUSEPORT`.
+    ///
+    /// # Errors
+    /// Returns the OS error, such as `AddrInUse`, or `AddrNotAvailable` if the address is not one of this machine.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
         let core = current();
         let (number, address) = core.driver(|driver| driver.listen(address))?;
@@ -224,6 +228,10 @@ impl Stream {
         submit(Op::Recv { stream: self.handle.clone(), buffer })
     }
 
+    /// Like [`Self::send_all`], for one part.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::send_all`].
     pub async fn send(&self, bytes: Bytes) -> io::Result<()> {
         self.send_all(vec![bytes]).await
     }
@@ -249,6 +257,9 @@ impl Stream {
     }
 
     /// Shuts down the write half, so that the peer reads EOF. The read half stays open.
+    ///
+    /// # Errors
+    /// Returns the OS error, such as `NotConnected` if the connection has been reset.
     pub async fn shutdown(&self) -> io::Result<()> {
         expect_done(submit(Op::Shutdown { stream: self.handle.clone() }).await)
     }

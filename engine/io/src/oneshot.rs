@@ -32,7 +32,10 @@ fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
 }
 
 impl<T: Send> OneshotSender<T> {
-    /// Sends the value, or returns it if the receiver was dropped.
+    /// Sends the value and wakes the receiver.
+    ///
+    /// # Errors
+    /// Returns the value if the receiver was dropped.
     pub fn send(self, value: T) -> Result<(), T> {
         let mut state = lock(&self.0);
         if state.receiver_dropped {

@@ -97,6 +97,10 @@ fn is_direct_io_unsupported(error: &io::Error) -> bool {
 /// any shard.
 ///
 /// A directory on a failed drive is accepted if another one is usable, because the broker can run without it.
+///
+/// # Errors
+/// [`PreflightError::OpenFileLimitTooLow`] if the process may open too few files, [`PreflightError::NoDirectIo`] if any
+/// directory lacks direct I/O support, or [`PreflightError::LogDirUnusable`] if no directory is usable.
 pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
     if let Some(limit) = open_files_limit()
         && limit < OPEN_FILES_MIN

@@ -53,6 +53,10 @@ pub(crate) fn get(url: &str, tls: &TlsConfig) -> Result<Vec<u8>, HttpError> {
 }
 
 /// Requests a JSON document and returns its bytes. `user_info` is `user:password` for basic authentication.
+///
+/// # Errors
+/// An [`HttpError`] if the TLS settings are unusable, no complete response arrives within `limit`, or the response is
+/// too large or has a status other than 2xx.
 pub fn get_within(
     url: &str,
     tls: &TlsConfig,

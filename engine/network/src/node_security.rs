@@ -82,7 +82,11 @@ pub struct NodeSecurity {
 
 impl NodeSecurity {
     /// Reads and checks all keystores and truststores, and fetches the signing keys and tokens of OAUTHBEARER. The
-    /// latter are refreshed by tasks on the current shard. The process must not start after an error.
+    /// latter are refreshed by tasks on the current shard.
+    ///
+    /// # Errors
+    /// A [`NodeSecurityError`] if a store or TLS setting is unusable, or the signing keys or a token cannot be
+    /// obtained. The process must not start after an error.
     pub async fn load(config: &SecurityConfig, registry: &Registry) -> Result<Self, NodeSecurityError> {
         let metrics = SecurityMetrics::new(registry);
         let mut listeners = BTreeMap::new();
@@ -102,6 +106,10 @@ impl NodeSecurity {
     }
 
     /// Checks that the stores can be loaded, without contacting an identity provider.
+    ///
+    /// # Errors
+    /// [`NodeSecurityError::Tls`] for the first endpoint whose stores cannot be read or whose TLS settings are
+    /// unusable.
     pub async fn check_stores(config: &SecurityConfig) -> Result<(), NodeSecurityError> {
         for (name, tls, check) in tls_endpoints(config) {
             check_tls_stores(tls, check).await.map_err(NodeSecurityError::tls(name))?;
@@ -110,6 +118,9 @@ impl NodeSecurity {
     }
 
     /// Like [`Self::check_stores`], but with blocking calls and outside a shard.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::check_stores`].
     pub fn check_blocking(config: &SecurityConfig) -> Result<(), NodeSecurityError> {
         tls_endpoints(config).try_for_each(|(name, tls, check)| {
             read_tls_inputs_blocking(tls).and_then(|inputs| check(tls, &inputs)).map_err(NodeSecurityError::tls(name))

@@ -148,12 +148,19 @@ impl PeerClient {
 
     /// Sends a request and waits up to `limit` for its response. If the future is dropped, the request may or may not
     /// have been sent.
+    ///
+    /// # Errors
+    /// [`RpcError::Unreachable`] if the request was not sent, or [`RpcError::Malformed`] if a message cannot be encoded
+    /// or decoded. After [`RpcError::Disconnected`] or [`RpcError::TimedOut`], the peer may have processed the request.
     pub async fn call<R: Request>(&self, request: &R, version: i16, limit: Duration) -> Result<R::Response, RpcError> {
         let body = self.send_request(R::KEY, version, request, limit).await?;
         decode_exact(&body, version).map_err(|error| self.malformed(error))
     }
 
     /// Sends an already encoded request body with version 0 and returns the response body.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::call`], except that the response body is not decoded.
     pub async fn call_raw(&self, key: ApiKey, body: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
         self.send_request(key, 0, &RawBody(body), limit).await
     }

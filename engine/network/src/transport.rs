@@ -79,6 +79,9 @@ impl Transport {
     }
 
     /// Like [`Self::send_all`], for one part.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::send_all`].
     pub async fn send(&self, bytes: Bytes) -> io::Result<()> {
         self.send_all(vec![bytes]).await
     }
@@ -95,6 +98,9 @@ impl Transport {
     }
 
     /// Shuts down the write half. With TLS, the closing alert is sent first.
+    ///
+    /// # Errors
+    /// Returns the error of the socket's shutdown. A failure to send the alert is ignored.
     pub async fn shutdown(&self) -> io::Result<()> {
         if let Some(tls) = &self.tls {
             tls.send_closing_alert(&self.stream).await;

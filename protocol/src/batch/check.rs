@@ -147,6 +147,9 @@ pub enum ValidatedBatch {
 
 impl FramedBatch {
     /// Validates the batch for a topic that keeps the producer's codec, and converts it if necessary.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::validate`] and [`Conversion::run`].
     pub fn check(self, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
         match self.validate(limits, None)? {
             ValidatedBatch::Unchanged(batch) => Ok(batch),

@@ -195,6 +195,10 @@ pub struct BatchHeader {
 impl BatchHeader {
     /// Parses the header at the start of `bytes` without allocating. The records need not be present, and the CRC is
     /// not verified.
+    ///
+    /// # Errors
+    /// [`HeaderError::Short`] if `bytes` has fewer than [`HEADER_LEN`] bytes, or another [`HeaderError`] if the magic,
+    /// length, offsets, codec, producer or record count is invalid.
     pub fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
         let header: &[u8; HEADER_LEN] = bytes.first_chunk().ok_or(HeaderError::Short { have: bytes.len() })?;
         let magic = i8::from_be_bytes([header[at::MAGIC]]);

@@ -28,6 +28,9 @@ impl RecordSelection {
 
 impl BatchRecords<'_> {
     /// Replaces `selection` with the records for which `is_chosen` returns `true`.
+    ///
+    /// # Errors
+    /// A [`RecordsError`] if a record cannot be parsed. `selection` then holds only the records chosen before it.
     pub fn select(
         &self,
         selection: &mut RecordSelection,

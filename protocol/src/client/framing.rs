@@ -41,6 +41,10 @@ pub fn response_length(prefix: [u8; LENGTH_BYTES]) -> Result<usize, FrameError> 
 
 /// Decodes the response to a request of type `R`. `frame` excludes the length prefix, and records are not copied out of
 /// it. Error codes inside the response are not checked.
+///
+/// # Errors
+/// [`FrameError::WrongCorrelationId`] if the frame responds to another request, or [`FrameError::Wire`] if it is
+/// malformed or has trailing bytes.
 pub fn decode_response<R: Request>(
     frame: &Bytes,
     version: i16,
@@ -53,6 +57,9 @@ pub fn decode_response<R: Request>(
 }
 
 /// Decodes a response like [`decode_response`], for a caller that has already matched it to its request.
+///
+/// # Errors
+/// A [`WireError`] if the header or the body is malformed, or bytes follow the body.
 pub fn decode_any_response<T: Decode>(frame: &Bytes, api: ApiKey, version: i16) -> Result<T, WireError> {
     let mut reader = Reader::new(frame);
     decode_response_header(&mut reader, api, version)?;

@@ -47,6 +47,9 @@ impl ClientSession {
     }
 
     /// Decodes the response to the latest request.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`decode_response`].
     pub fn decode<R: Request>(&self, frame: &Bytes, version: i16) -> Result<R::Response, FrameError> {
         decode_response::<R>(frame, version, self.correlation_id)
     }

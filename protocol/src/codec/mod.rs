@@ -76,6 +76,9 @@ pub trait Encode {
 }
 
 /// Decodes a value that must occupy all of `bytes`.
+///
+/// # Errors
+/// [`WireError::Trailing`] if bytes remain after the value, or any error from [`Decode::decode`].
 pub fn decode_exact<T: Decode>(bytes: &Bytes, version: i16) -> Result<T, WireError> {
     let mut r = Reader::new(bytes);
     let value = T::decode(&mut r, version)?;
@@ -98,6 +101,9 @@ pub fn decode_leading<T: Decode>(bytes: &Bytes, version: i16) -> Result<(T, usiz
 }
 
 /// Encodes a value into a new buffer, without a length prefix.
+///
+/// # Errors
+/// Returns the error of [`Encode::encode`] if a field is too long, or is null but not nullable in `version`.
 pub fn encode_to_bytes<T: Encode>(value: &T, version: i16) -> Result<Bytes, WireError> {
     let mut w = Writer::new();
     value.encode(&mut w, version)?;

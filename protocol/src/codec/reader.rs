@@ -38,6 +38,8 @@ pub enum Tagged {
 /// Defines the method that reads each of these big-endian numbers. It has the name of the type.
 macro_rules! read_numbers {
     ($($type:ident),*) => {$(
+        /// # Errors
+        /// [`WireError::Short`] if fewer bytes remain than the number occupies.
         pub fn $type(&mut self) -> Result<$type, WireError> {
             self.fixed().map($type::from_be_bytes)
         }
@@ -82,7 +84,10 @@ impl<'a> Reader<'a> {
         self.position
     }
 
-    /// Fails with [`WireError::Trailing`] unless all input has been consumed.
+    /// Checks that the reader is at the end of its input.
+    ///
+    /// # Errors
+    /// [`WireError::Trailing`] unless all input has been consumed.
     pub fn end(&self) -> Result<(), WireError> {
         match self.remaining() {
             0 => Ok(()),
@@ -91,12 +96,18 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next `len` bytes as a borrowed slice.
+    ///
+    /// # Errors
+    /// [`WireError::Short`] if fewer than `len` bytes remain.
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], WireError> {
         let start = self.advance(len)?;
         Ok(&self.frame[start..start + len])
     }
 
     /// Reads the next `len` bytes as a reference-counted slice, which keeps the whole frame alive.
+    ///
+    /// # Errors
+    /// [`WireError::Short`] if fewer than `len` bytes remain.
     pub fn slice(&mut self, len: usize) -> Result<Bytes, WireError> {
         let start = self.advance(len)?;
         Ok(self.frame.slice(start..start + len))
@@ -119,27 +130,41 @@ impl<'a> Reader<'a> {
     read_numbers!(u8, i8, i16, u16, i32, u32, i64, u64, f64);
 
     /// Reads a one-byte boolean. As in Kafka, any non-zero value is `true`.
+    ///
+    /// # Errors
+    /// [`WireError::Short`] if no byte remains.
     pub fn bool(&mut self) -> Result<bool, WireError> {
         self.u8().map(|byte| byte != 0)
     }
 
+    /// # Errors
+    /// [`WireError::Short`] if fewer than 16 bytes remain.
     pub fn uuid(&mut self) -> Result<Uuid, WireError> {
         self.fixed().map(Uuid::from_bytes)
     }
 
     /// Reads an unsigned varint of one to five bytes, with seven bits per byte and the lowest bits first.
+    ///
+    /// # Errors
+    /// [`WireError::Short`] if it is truncated, or [`WireError::VarintTooLong`] if it exceeds five bytes or 32 bits.
     pub fn uvarint(&mut self) -> Result<u32, WireError> {
         let value = self.uvarlong_within(5)?;
         u32::try_from(value).map_err(|_| WireError::VarintTooLong)
     }
 
     /// Reads a zigzag varint of one to five bytes.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::uvarint`].
     pub fn varint(&mut self) -> Result<i32, WireError> {
         let value = self.uvarint()?;
         Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
     }
 
     /// Reads a zigzag varlong of one to ten bytes.
+    ///
+    /// # Errors
+    /// [`WireError::Short`] if it is truncated, or [`WireError::VarintTooLong`] if it exceeds ten bytes or 64 bits.
     pub fn varlong(&mut self) -> Result<i64, WireError> {
         let value = self.uvarlong_within(10)?;
         Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
@@ -187,6 +212,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a nullable string that borrows from the frame.
+    ///
+    /// # Errors
+    /// A [`WireError`] if the string is truncated or not UTF-8, or its length is invalid or above [`STRING_BYTES_MAX`].
     pub fn nullable_str(&mut self) -> Result<Option<&'a str>, WireError> {
         let Some(len) = self.string_length()? else { return Ok(None) };
         let bytes = self.take(len)?;
@@ -195,6 +223,9 @@ impl<'a> Reader<'a> {
 
     /// Reads a nullable string and replaces invalid UTF-8 with U+FFFD. The result is truncated to [`STRING_BYTES_MAX`],
     /// so that it can be encoded again.
+    ///
+    /// # Errors
+    /// A [`WireError`] if the input ends within the string, or its length is invalid or above [`STRING_BYTES_MAX`].
     pub fn nullable_lossy_str(&mut self) -> Result<Option<Cow<'a, str>>, WireError> {
         let Some(len) = self.string_length()? else { return Ok(None) };
         let mut text = String::from_utf8_lossy(self.take(len)?);
@@ -204,27 +235,45 @@ impl<'a> Reader<'a> {
         Ok(Some(text))
     }
 
+    /// Reads a string that borrows from the frame.
+    ///
+    /// # Errors
+    /// [`WireError::Null`] if the string is null, or any error from [`Self::nullable_str`].
     pub fn str(&mut self) -> Result<&'a str, WireError> {
         self.nullable_str()?.ok_or(WireError::Null)
     }
 
+    /// Reads a nullable string and copies it out of the frame.
+    ///
+    /// # Errors
+    /// [`WireError::TooManyElements`] if the copy exceeds the element limit, or any error from [`Self::nullable_str`].
     pub fn nullable_string(&mut self) -> Result<Option<String>, WireError> {
         let Some(text) = self.nullable_str()? else { return Ok(None) };
         self.count_elements(text.len() / BYTES_PER_ELEMENT)?;
         Ok(Some(text.to_owned()))
     }
 
+    /// Reads a string and copies it out of the frame.
+    ///
+    /// # Errors
+    /// [`WireError::Null`] if the string is null, or any error from [`Self::nullable_string`].
     pub fn string(&mut self) -> Result<String, WireError> {
         self.nullable_string()?.ok_or(WireError::Null)
     }
 
     /// Reads a nullable byte string without copying it. `records` fields use this encoding.
+    ///
+    /// # Errors
+    /// [`WireError::Short`] if the input is truncated, or another [`WireError`] if the length is invalid.
     pub fn nullable_bytes(&mut self) -> Result<Option<Bytes>, WireError> {
         let Some(len) = self.length()? else { return Ok(None) };
         self.slice(len.into_usize()).map(Some)
     }
 
     /// Reads a byte string without copying it.
+    ///
+    /// # Errors
+    /// [`WireError::Null`] if the byte string is null, or any error from [`Self::nullable_bytes`].
     pub fn bytes(&mut self) -> Result<Bytes, WireError> {
         self.nullable_bytes()?.ok_or(WireError::Null)
     }
@@ -244,10 +293,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the element count of an array whose elements take at least `size_min` bytes each.
+    ///
+    /// # Errors
+    /// [`WireError::Null`] if the array is null, or any error from [`Self::nullable_count`].
     pub fn count(&mut self, size_min: usize) -> Result<usize, WireError> {
         self.nullable_count(size_min)?.ok_or(WireError::Null)
     }
 
+    /// # Errors
+    /// [`WireError::TooManyElements`] if the array exceeds the element limit, or any error from
+    /// [`Self::nullable_count`] or from decoding an element.
     pub fn nullable_array<T: Decode>(&mut self, version: i16) -> Result<Option<Vec<T>>, WireError> {
         let Some(count) = self.nullable_count(T::SIZE_MIN)? else { return Ok(None) };
         self.count_elements(count)?;
@@ -261,11 +316,17 @@ impl<'a> Reader<'a> {
         Ok(Some(list))
     }
 
+    /// # Errors
+    /// [`WireError::Null`] if the array is null, or any error from [`Self::nullable_array`].
     pub fn array<T: Decode>(&mut self, version: i16) -> Result<Vec<T>, WireError> {
         self.nullable_array(version)?.ok_or(WireError::Null)
     }
 
     /// Reads a nullable struct, which is preceded by a marker byte: 1 if present and -1 if null.
+    ///
+    /// # Errors
+    /// [`WireError::Short`] if the marker is missing, [`WireError::Marker`] if it has another value, or any error from
+    /// decoding the struct.
     pub fn nullable_struct<T: Decode>(&mut self, version: i16) -> Result<Option<T>, WireError> {
         match self.i8()? {
             -1 => Ok(None),
@@ -307,6 +368,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips the tagged fields at the end of a struct that defines none.
+    ///
+    /// # Errors
+    /// [`WireError::TagOrder`] if the tags are not ascending, or another [`WireError`] if the fields are truncated,
+    /// malformed or exceed the element limit.
     pub fn skip_tagged(&mut self) -> Result<(), WireError> {
         self.tagged(|_, _| Ok(Tagged::Unknown))
     }

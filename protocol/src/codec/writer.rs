@@ -123,6 +123,9 @@ impl Writer {
     }
 
     /// Writes the element count of an array or the length of a byte string. `None` means null.
+    ///
+    /// # Errors
+    /// [`WireError::TooLarge`] if `len` exceeds `i32::MAX`. Nothing is written then.
     pub fn length(&mut self, len: Option<usize>) -> Result<(), WireError> {
         let len = match len {
             None => None,
@@ -135,6 +138,9 @@ impl Writer {
         Ok(())
     }
 
+    /// # Errors
+    /// [`WireError::StringTooLong`] above [`STRING_BYTES_MAX`], or [`WireError::TooManyElements`] if the string exceeds
+    /// the element limit.
     pub fn nullable_string(&mut self, value: Option<&str>) -> Result<(), WireError> {
         let len = value.map(str::len);
         if let Some(len) = len.filter(|&len| len > STRING_BYTES_MAX) {
@@ -153,11 +159,18 @@ impl Writer {
     }
 
     /// Writes a string with its length prefix.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::nullable_string`].
     pub fn string(&mut self, value: &str) -> Result<(), WireError> {
         self.nullable_string(Some(value))
     }
 
     /// Writes a nullable byte string. `records` fields use this encoding.
+    ///
+    /// # Errors
+    /// [`WireError::TooLarge`] above `i32::MAX` bytes, or [`WireError::TooManyElements`] if the value exceeds the
+    /// element limit.
     pub fn nullable_bytes(&mut self, value: Option<&[u8]>) -> Result<(), WireError> {
         self.length(value.map(<[u8]>::len))?;
         self.count_elements(value.map_or(0, <[u8]>::len) / BYTES_PER_ELEMENT)?;
@@ -166,10 +179,16 @@ impl Writer {
     }
 
     /// Writes a byte string with its length prefix.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::nullable_bytes`].
     pub fn bytes(&mut self, value: &[u8]) -> Result<(), WireError> {
         self.nullable_bytes(Some(value))
     }
 
+    /// # Errors
+    /// [`WireError::TooLarge`] above `i32::MAX` elements, [`WireError::TooManyElements`] above the element limit, or
+    /// any error from encoding an element. Part of the array may have been written.
     pub fn nullable_array<T: Encode>(&mut self, list: Option<&[T]>, version: i16) -> Result<(), WireError> {
         self.length(list.map(<[T]>::len))?;
         self.count_elements(list.map_or(0, <[T]>::len))?;
@@ -180,11 +199,17 @@ impl Writer {
     }
 
     /// Writes an array with its element count.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::nullable_array`].
     pub fn array<T: Encode>(&mut self, list: &[T], version: i16) -> Result<(), WireError> {
         self.nullable_array(Some(list), version)
     }
 
     /// Writes a nullable struct, preceded by a marker byte: 1 if present and -1 if null.
+    ///
+    /// # Errors
+    /// Returns the error from encoding the struct. The marker and part of the struct may have been written.
     pub fn nullable_struct<T: Encode>(&mut self, value: Option<&T>, version: i16) -> Result<(), WireError> {
         self.i8(if value.is_some() { 1 } else { -1 });
         value.map_or(Ok(()), |value| value.encode(self, version))
@@ -192,6 +217,9 @@ impl Writer {
 
     /// Writes the tagged fields at the end of a struct. `fill` must add them in ascending tag order. Does nothing in
     /// [`Form::Plain`].
+    ///
+    /// # Errors
+    /// Returns the error from `fill`. Nothing is written then.
     pub fn tagged(&mut self, fill: impl FnOnce(&mut Tags) -> Result<(), WireError>) -> Result<(), WireError> {
         if self.form == Form::Plain {
             return Ok(());

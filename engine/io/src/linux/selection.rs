@@ -72,11 +72,17 @@ pub fn fallback_cause() -> Option<&'static IoUringError> {
 }
 
 /// Creates a ring as a shard does, without affecting the selection.
+///
+/// # Errors
+/// An [`IoUringError`] if the kernel is too old, io_uring is disabled or not permitted, or the ring cannot be set up.
 pub fn probe_io_uring() -> Result<(), IoUringError> {
     new_ring_driver().map(|mut driver| driver.stop())
 }
 
 /// Checks that all three io_uring system calls work, as other libraries need. It asks for no recent feature.
+///
+/// # Errors
+/// An [`IoUringError`] with the likely cause if `io_uring_setup`, `io_uring_enter` or `io_uring_register` fails.
 pub fn probe_io_uring_calls() -> Result<(), IoUringError> {
     let calls = io_uring::IoUring::new(2).and_then(|ring| {
         ring.submit()?;

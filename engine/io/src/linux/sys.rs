@@ -133,6 +133,9 @@ fn set_affinity(set: &libc::cpu_set_t) -> io::Result<()> {
 ///
 /// Shells, systemd and container runtimes keep the soft limit at 1,024 for the sake of `select`, and Kubernetes has no
 /// setting for it.
+///
+/// # Errors
+/// Returns the OS error of `getrlimit` or `setrlimit`. The limit is then unchanged.
 pub fn raise_open_files_limit() -> io::Result<()> {
     // This is the kernel's default for `fs.nr_open`. Some container runtimes have a hard limit of a billion.
     const OPEN_FILES_MAX: libc::rlim_t = 1 << 20;

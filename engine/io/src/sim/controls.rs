@@ -154,11 +154,17 @@ impl DiskControl {
     }
 
     /// Returns the current contents of a file, including unsynced data.
+    ///
+    /// # Errors
+    /// Fails if `path` does not exist or is a directory. Injected faults do not apply.
     pub fn content(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         self.with(|disk| read_file(disk, path.as_ref()))
     }
 
     /// Returns the contents of a file from `position` on, which are empty if the file is shorter.
+    ///
+    /// # Errors
+    /// Fails if `path` does not exist or is a directory. Injected faults do not apply.
     pub fn content_from(&self, path: impl AsRef<Path>, position: u64) -> io::Result<Vec<u8>> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;
@@ -170,16 +176,25 @@ impl DiskControl {
     }
 
     /// Returns the sorted entry names of a directory.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if `path` does not exist, or `NotADirectory` if it is a file.
     pub fn list_dir(&self, path: impl AsRef<Path>) -> io::Result<Vec<String>> {
         self.with(|disk| Ok(disk.list(path.as_ref())?.into_iter().map(|entry| entry.name).collect()))
     }
 
     /// Returns the inode number of a file or directory. Numbers are never reused.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if `path` does not exist.
     pub fn inode(&self, path: impl AsRef<Path>) -> io::Result<u64> {
         self.with(|disk| Ok(disk.find(path.as_ref())?.0))
     }
 
     /// Silently overwrites bytes of a file to simulate corruption.
+    ///
+    /// # Errors
+    /// Fails if `path` does not exist or is a directory.
     pub fn corrupt(&self, path: impl AsRef<Path>, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.open(path.as_ref(), IfMissing::Fail)?;
@@ -190,6 +205,9 @@ impl DiskControl {
     }
 
     /// Makes reads of the block that contains `position` fail with `EIO`.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if `path` does not exist.
     pub fn make_block_unreadable(&self, path: impl AsRef<Path>, position: u64) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;

@@ -23,6 +23,9 @@ type StoreFiles = BTreeMap<PathBuf, Vec<u8>>;
 const SYSTEM_ROOTS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reads what `config` needs with blocking calls, for code that does not run on a shard.
+///
+/// # Errors
+/// [`TlsConfigError::Unreadable`] if the file of a store cannot be read. Its contents are not checked.
 pub fn read_tls_inputs_blocking(config: &TlsConfig) -> Result<TlsInputs, TlsConfigError> {
     let mut files = StoreFiles::new();
     for path in store_paths(config) {

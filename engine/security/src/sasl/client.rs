@@ -65,7 +65,11 @@ impl SaslClient {
     /// Evaluates the server's next message. Returns the message to send, or `None` if the client is authenticated.
     ///
     /// With SCRAM, one step hashes the password, which takes a few milliseconds, unless `cache` has the hash from an
-    /// earlier exchange with the same configuration. After an error, the connection must be closed.
+    /// earlier exchange with the same configuration.
+    ///
+    /// # Errors
+    /// A [`SaslClientError`] if the server rejects the credentials, sends a malformed or unexpected message, or fails a
+    /// SCRAM check. The connection must then be closed.
     pub fn step(
         &mut self,
         challenge: &[u8],

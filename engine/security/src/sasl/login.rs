@@ -42,6 +42,9 @@ impl SaslLogin {
     /// The version of SaslHandshake after which the exchange uses SaslAuthenticate requests.
     pub const HANDSHAKE_VERSION: i16 = 1;
 
+    /// # Errors
+    /// [`LoginError::Mechanism`] if the token of OAUTHBEARER is missing or invalid, or one of its extensions is
+    /// invalid.
     pub fn start(config: &SaslClientConfig, nonce: &Nonce, token: Option<&Secret>) -> Result<Self, LoginError> {
         let (client, first_message) = SaslClient::start(config, nonce, token)?;
         Ok(Self { client, mechanism: config.mechanism(), first_message })

@@ -135,7 +135,11 @@ impl SaslServer {
         Self(State::Initial(mechanism))
     }
 
-    /// Evaluates the client's next message. After an error, the client must be rejected.
+    /// Evaluates the client's next message.
+    ///
+    /// # Errors
+    /// A [`SaslServerError`] if the message is malformed or unexpected, or its credentials are not accepted. The
+    /// exchange has then ended, and the client must be rejected.
     pub fn step(&mut self, message: &[u8], context: &ServerContext<'_>) -> Result<ServerStep, SaslServerError> {
         let (message, authenticated) = match std::mem::replace(&mut self.0, State::Ended) {
             State::Initial(Mechanism::Plain) => (Vec::new(), Some(plain::authenticate(message, context.config)?)),

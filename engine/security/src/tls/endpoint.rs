@@ -27,6 +27,10 @@ const OBSOLETE_PROTOCOLS: &[&str] = &["TLSv1.1", "TLSv1", "SSLv3", "SSLv2Hello"]
 /// One side of TLS connections, with its stores decoded.
 pub trait TlsEndpoint: Sized + Send + Sync + 'static {
     /// Decodes and checks the stores. This may take tens of milliseconds.
+    ///
+    /// # Errors
+    /// A [`TlsConfigError`] if a required store is missing or unusable, or a setting such as the protocols or the
+    /// cipher suites is invalid.
     fn new(config: &TlsConfig, inputs: &TlsInputs) -> Result<Self, TlsConfigError>;
 
     /// Returns whether this side verifies the certificates of its peers.
@@ -74,11 +78,18 @@ impl TlsEndpoint for ServerEndpoint {
 
 impl ServerEndpoint {
     /// Starts the handshake with a client.
+    ///
+    /// # Errors
+    /// Returns the error of rustls if it cannot create a connection from this endpoint's config.
     pub fn accept(&self) -> Result<Handshake, rustls::Error> {
         Handshake::server(self.config.clone())
     }
 
     /// Returns the principal of a client, which is anonymous if the client has sent no certificate.
+    ///
+    /// # Errors
+    /// [`NoMatchingRule`] if the certificate's subject cannot be parsed or matches none of
+    /// `ssl.principal.mapping.rules`.
     pub fn principal(&self, certificate: Option<&CertificateDer<'_>>) -> Result<Principal, NoMatchingRule> {
         certificate.map_or_else(|| Ok(Principal::anonymous()), |certificate| self.mapper.principal(certificate))
     }
@@ -109,6 +120,9 @@ impl TlsEndpoint for ClientEndpoint {
 
 impl ClientEndpoint {
     /// Starts the handshake with the server at `host`, which must be a DNS name or an IP address.
+    ///
+    /// # Errors
+    /// Fails if `host` is neither a DNS name nor an IP address, or rustls cannot create the connection.
     pub fn connect(&self, host: &str) -> Result<Handshake, rustls::Error> {
         Handshake::client(self.config.clone(), server_name(host)?)
     }
@@ -124,6 +138,10 @@ pub fn server_name(host: &str) -> Result<ServerName<'static>, rustls::Error> {
 }
 
 /// Builds the config of a client that uses the connection types of rustls.
+///
+/// # Errors
+/// A [`TlsConfigError`] if a store is unusable, no certificate is trusted, or the protocols or cipher suites are not
+/// supported.
 pub fn client_config(config: &TlsConfig, inputs: &TlsInputs) -> Result<ClientConfig, TlsConfigError> {
     build_client_config(config, inputs, identity(config, inputs)?)
 }

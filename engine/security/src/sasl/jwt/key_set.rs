@@ -47,6 +47,10 @@ struct SigningKey {
 
 impl KeySet {
     /// Parses a JWKS document. Keys of other types or for other purposes are skipped, as RFC 7517 requires.
+    ///
+    /// # Errors
+    /// [`KeySetError::Malformed`] if the document is not JSON with a `keys` array, or [`KeySetError::NoSigningKey`] if
+    /// none of its keys is usable.
     pub fn parse(document: &[u8]) -> Result<Self, KeySetError> {
         let document: Value = serde_json::from_slice(document).map_err(|_| KeySetError::Malformed)?;
         let entries = document.get("keys").and_then(Value::as_array).ok_or(KeySetError::Malformed)?;

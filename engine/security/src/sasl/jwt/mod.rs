@@ -47,6 +47,10 @@ pub enum JwtError {
 }
 
 /// Validates `token` at the time `now_ms` and returns its subject and expiry.
+///
+/// # Errors
+/// A [`JwtError`] if the token is malformed, is not signed by a key in `keys`, lacks a required claim, has the wrong
+/// audience or issuer, or is not valid at `now_ms` within the allowed clock skew.
 pub fn validate(
     token: &str,
     keys: &KeySet,

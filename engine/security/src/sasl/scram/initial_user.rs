@@ -38,6 +38,9 @@ pub struct InitialUserError {
 impl InitialScramUser {
     /// Parses entries of the form `MECHANISM=[key=value,...]` that are separated by semicolons. The keys are `name`,
     /// `password` or `saltedpassword`, `salt` and `iterations`. A salt and a salted password are in Base64.
+    ///
+    /// # Errors
+    /// An [`InitialUserError`] with the position of the first invalid entry, counted from 1.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InitialUserError> {
         let entries = text.split_inclusive("];").map(str::trim).filter(|entry| !entry.is_empty());
         let parse = |(index, entry): (usize, &str)| {
