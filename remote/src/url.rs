@@ -42,6 +42,9 @@ impl UrlError {
 }
 
 impl StorageUrl {
+    /// # Errors
+    /// Fails if the scheme is not `s3`, `gs`, `az` or `file`, the URL contains credentials, or its location or a
+    /// parameter is invalid for the scheme.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or((text, ""));
         let (path, query) = text.split_once('?').unwrap_or((text, ""));

@@ -8,12 +8,19 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytesize::ByteSize;
 
 /// Parses a number of bytes with an optional unit.
+///
+/// # Errors
+/// Returns a message for the user if `text` is not a number with a known unit.
 pub fn size(text: &str) -> Result<u64, String> {
     let size: ByteSize = text.parse().map_err(|_| "expected a size such as 100, 16KiB or 2GB")?;
     Ok(size.as_u64())
 }
 
 /// Parses a positive number of bytes per second, with or without `/s`. The result fits into Kafka's `long`.
+///
+/// # Errors
+/// Returns a message for the user if the rate is malformed, zero or too large, or if its unit ends with a lowercase
+/// `b`, which could mean bits.
 pub fn byte_rate(text: &str) -> Result<u64, String> {
     let amount = text.strip_suffix("/s").unwrap_or(text);
     match size(amount) {
@@ -24,6 +31,9 @@ pub fn byte_rate(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a duration such as `1h 30m`. The limit of one year keeps sums of durations and instants from overflowing.
+///
+/// # Errors
+/// Returns a message for the user if `text` is malformed, has no unit, or exceeds one year.
 pub fn duration(text: &str) -> Result<Duration, String> {
     match unlimited_duration(text) {
         Some(duration) if duration <= Duration::from_hours(365 * 24) => Ok(duration),

@@ -235,6 +235,9 @@ pub struct BrokerConfig {
 
 impl BrokerConfig {
     /// Like [`BrokerConfig::for_host`] with [`HostResources::REFERENCE`], so the result is the same on every machine.
+    ///
+    /// # Errors
+    /// Those of [`BrokerConfig::for_host`].
     pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         Self::for_host(HostResources::REFERENCE, properties)
     }

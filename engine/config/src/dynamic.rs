@@ -102,6 +102,10 @@ impl DynamicScope {
     ///
     /// Kafka accepts any unknown key, because a plugin might read it. So does Sakia, unless the name is that of a
     /// topic key or is close to that of a broker key.
+    ///
+    /// # Errors
+    /// Fails if the key is read-only, unsupported, reserved or probably misspelled, if it must be set per broker or per
+    /// listener, or if the value is invalid for it.
     pub fn validate(self, name: &str, value: &str) -> Result<(), DynamicConfigError> {
         let unsupported = |reason| Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason }.into());
         let verdict = UNSUPPORTED_BROKER_KEYS.classify(name, value);

@@ -62,6 +62,9 @@ impl OffsetCheckpoint {
         text.into_bytes()
     }
 
+    /// # Errors
+    /// Fails with the line number if the version is not 0, an entry is malformed or repeated, or the number of entries
+    /// is wrong. A missing final newline counts as truncation.
     pub fn decode(bytes: &[u8]) -> Result<Self, CheckpointParseError> {
         let text = as_text(bytes)?;
         let mut lines = text.lines();
@@ -85,6 +88,9 @@ impl OffsetCheckpoint {
     }
 
     /// Reads the checkpoint. A missing or corrupt file yields an empty checkpoint, and corruption is logged.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(path: &Path) -> io::Result<Self> {
         Ok(read_or_warn(path, Self::decode).await?.unwrap_or_default())
     }
@@ -164,10 +170,15 @@ impl MetaProperties {
     }
 
     /// Reads `meta.properties`. Returns `None` if the file is missing or corrupt, and logs corruption.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(dir: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&dir.join(META_FILE), Self::decode).await
     }
 
+    /// # Errors
+    /// Returns an I/O error if the file cannot be replaced durably. It then has either its old or its new content.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(META_FILE), self.encode()).await
     }
@@ -194,6 +205,9 @@ impl MetadataCheckpoint {
         format!("version=1\nincarnation={incarnation}\nindex={index}\nlost={is_lost}\n").into_bytes()
     }
 
+    /// # Errors
+    /// Fails with the line number if a key is missing or invalid. An unknown version or a missing final newline is
+    /// reported as line 1.
     pub fn decode(bytes: &[u8]) -> Result<Self, CheckpointParseError> {
         let text = as_text(bytes)?;
         let mut lines = text.split('\n');
@@ -214,10 +228,15 @@ impl MetadataCheckpoint {
     }
 
     /// Reads the checkpoint. Returns `None` if the file is missing or corrupt, and logs corruption.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(dir: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&dir.join(METADATA_SEEN_FILE), Self::decode).await
     }
 
+    /// # Errors
+    /// Returns an I/O error if the file cannot be replaced durably. It then has either its old or its new content.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(METADATA_SEEN_FILE), self.encode()).await
     }
@@ -241,10 +260,15 @@ impl BootId {
 
     /// Reads the boot id under which a log directory was last used. Returns `None` if the file is missing or corrupt,
     /// and logs corruption.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(dir: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&dir.join(BOOT_ID_FILE), Self::decode).await
     }
 
+    /// # Errors
+    /// Returns an I/O error if the file cannot be replaced durably. It then has either its old or its new content.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(BOOT_ID_FILE), format!("{}\n", self.0).into_bytes()).await
     }
@@ -275,6 +299,9 @@ impl CleanShutdownMarker {
     }
 
     /// Parses the file contents. A malformed marker counts as an unclean shutdown.
+    ///
+    /// # Errors
+    /// Fails unless the contents are a JSON object with version 0 and a numeric `brokerEpoch`.
     pub fn decode(bytes: &[u8]) -> Result<Self, CheckpointParseError> {
         let malformed = CheckpointParseError { line: 1 };
         let text: String = as_text(bytes)?.split_whitespace().collect();
@@ -293,6 +320,9 @@ impl CleanShutdownMarker {
     /// Removes the marker and returns it, or returns `None` if the last shutdown was unclean.
     ///
     /// Call this at startup before any write, so that a later crash is detected as an unclean shutdown.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the marker cannot be read or durably removed. It may then still exist.
     pub async fn take(dir: &Path) -> io::Result<Option<Self>> {
         let path = dir.join(CLEAN_SHUTDOWN_FILE);
         let marker = read_or_warn(&path, Self::decode).await?;
@@ -304,6 +334,9 @@ impl CleanShutdownMarker {
     }
 
     /// Writes the marker. Call this last, after every log in the directory has been closed.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the marker cannot be written durably. It may or may not exist afterwards.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(CLEAN_SHUTDOWN_FILE), self.encode()).await
     }
@@ -324,6 +357,8 @@ pub fn encode_topic_id(topic: TopicId) -> Vec<u8> {
     format!("version: 0\ntopic_id: {topic}").into_bytes()
 }
 
+/// # Errors
+/// Fails with the line number if the version is not 0, or if the topic id is missing or malformed.
 pub fn decode_topic_id(bytes: &[u8]) -> Result<TopicId, CheckpointParseError> {
     let text = as_text(bytes)?;
     let mut lines = text.lines();

@@ -160,6 +160,10 @@ impl FutureLog {
     /// `journal` is a journal of the new log directory.
     ///
     /// [`Self::is_copy_of`] must have held when the log was detached.
+    ///
+    /// # Errors
+    /// Fails if a file operation in either log directory fails. The variant of [`SwitchError`] tells which directory
+    /// holds the log afterwards.
     pub async fn switch(
         &mut self,
         log: &mut DetachedLog,
@@ -302,6 +306,9 @@ impl MoveCheckpoint {
 }
 
 /// Completes `info` for a log that has moved into its log directory since the checkpoint files were written.
+///
+/// # Errors
+/// Returns an I/O error if the checkpoint of the move exists but cannot be read. `info` is then unchanged.
 pub async fn apply_move_checkpoint(dir: &Path, info: &mut RecoveryInfo) -> io::Result<()> {
     if [info.recovery_point, info.log_start, info.high_watermark].contains(&None)
         && let Some(moved) = MoveCheckpoint::read(dir).await?
@@ -316,6 +323,9 @@ pub async fn apply_move_checkpoint(dir: &Path, info: &mut RecoveryInfo) -> io::R
 /// Resolves the moves into `log_dir` that the previous process did not finish. Returns whether a copy became a log.
 ///
 /// `has_original` returns whether any log directory has the log of a partition, or `None` if that is unknown.
+///
+/// # Errors
+/// Returns an I/O error if a copy cannot be listed, read, renamed or removed. Later moves stay unresolved.
 pub async fn recover_future_logs(
     log_dir: &Path,
     has_original: impl Fn(&PartitionDir, TopicId) -> Option<bool>,

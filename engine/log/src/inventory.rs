@@ -45,6 +45,9 @@ impl Inventory {
 }
 
 /// Reads the inventory of one of `log_dir_count` log directories.
+///
+/// # Errors
+/// Returns an I/O error if the inventory exists but cannot be listed.
 pub async fn read(log_dir: &Path, log_dir_count: usize) -> io::Result<Inventory> {
     let entries = match fs::list_dir(&log_dir.join(DIR)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Inventory::default()),
@@ -62,6 +65,9 @@ pub async fn read(log_dir: &Path, log_dir_count: usize) -> io::Result<Inventory>
 }
 
 /// Durably replaces the inventory of one of `log_dir_count` log directories.
+///
+/// # Errors
+/// Returns an I/O error if the disk fails or is full. The inventory may then have both old and new entries.
 pub async fn replace(log_dir: &Path, log_dir_count: usize, inventory: &Inventory) -> io::Result<()> {
     let dir = log_dir.join(DIR);
     create_dir_durably(&dir).await?;
@@ -85,6 +91,9 @@ pub async fn replace(log_dir: &Path, log_dir_count: usize, inventory: &Inventory
 }
 
 /// Adds a log of this generation to the inventory of one of `log_dir_count` log directories.
+///
+/// # Errors
+/// Returns an I/O error if the entry cannot be created or synced.
 pub async fn add(log_dir: &Path, log_dir_count: usize, key: TopicIdPartition, generation: u64) -> io::Result<()> {
     let dir = log_dir.join(DIR);
     create(&dir.join(log_file(key))).await?;
@@ -98,6 +107,9 @@ pub async fn add(log_dir: &Path, log_dir_count: usize, key: TopicIdPartition, ge
 }
 
 /// Removes an entry if it exists.
+///
+/// # Errors
+/// Returns an I/O error if the entry exists but cannot be removed.
 pub async fn remove(log_dir: &Path, key: TopicIdPartition) -> io::Result<()> {
     remove_if_exists(&log_dir.join(DIR).join(log_file(key))).await
 }

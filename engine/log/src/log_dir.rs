@@ -191,6 +191,9 @@ impl LogDir {
     }
 
     /// Records that a write or sync failed, so that the next startup rewrites data that the kernel may have discarded.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the marker cannot be written durably. It may or may not exist afterwards.
     pub async fn write_failure_marker(path: &Path) -> io::Result<()> {
         let text = "A write or sync failed in this log directory. \
                     The next startup rewrites all data after the recovery points.\n";
@@ -198,6 +201,9 @@ impl LogDir {
     }
 
     /// Removes the failure marker. Call this only after every log has been synced and closed.
+    ///
+    /// # Errors
+    /// Returns an I/O error if the marker cannot be removed durably. The next startup may then still find it.
     pub async fn clear_failure_marker(&self) -> io::Result<()> {
         if self.has_failed {
             fs::remove_file(&self.path.join(FAILED_FILE)).await?;
@@ -235,15 +241,22 @@ async fn is_nearly_full(log_dir: &Path) -> io::Result<bool> {
     Ok(space.usable_bytes < space.total_bytes / 10)
 }
 
+/// # Errors
+/// Returns an I/O error if the reserve file exists but cannot be removed.
 pub async fn release_reserve(log_dir: &Path) -> io::Result<()> {
     remove_if_exists(&log_dir.join(RESERVE_FILE)).await
 }
 
 /// Lists the live partition directories, sorted by name.
+///
+/// # Errors
+/// Returns an I/O error if the log directory cannot be listed.
 pub async fn partitions(log_dir: &Path) -> io::Result<Vec<PartitionDir>> {
     list_dirs(log_dir, PartitionDir::parse).await
 }
 
+/// # Errors
+/// Returns an I/O error if the log directory cannot be listed.
 pub async fn strays(log_dir: &Path) -> io::Result<Vec<StrayDir>> {
     list_dirs(log_dir, StrayDir::parse).await
 }
@@ -255,12 +268,18 @@ pub(crate) async fn list_dirs<T>(log_dir: &Path, parse: impl Fn(&str) -> Option<
 
 /// Renames a partition directory to a stray name and keeps its contents. The log must not be open. Does nothing if the
 /// directory does not exist.
+///
+/// # Errors
+/// Returns an I/O error if the rename or the sync of `log_dir` fails. The directory may then have either name.
 pub async fn mark_stray(log_dir: &Path, partition: &PartitionDir, now_ms: i64) -> io::Result<()> {
     let to = suffixed_name(partition, now_ms.max(0).cast_unsigned(), STRAY_SUFFIX);
     rename(log_dir, &partition.name(), &to).await.map(drop)
 }
 
 /// Renames a stray directory back to its partition's name. Does nothing if the directory does not exist.
+///
+/// # Errors
+/// Returns an I/O error if the rename or the sync of `log_dir` fails. The directory may then have either name.
 pub async fn restore_stray(log_dir: &Path, stray: &StrayDir, partition: &PartitionDir) -> io::Result<()> {
     rename(log_dir, &stray.name, &partition.name()).await.map(drop)
 }
@@ -276,12 +295,18 @@ async fn rename(log_dir: &Path, from: &str, to: &str) -> io::Result<bool> {
 }
 
 /// Reads the topic id of a partition directory. Returns `None` if `partition.metadata` is missing or corrupt.
+///
+/// # Errors
+/// Returns an I/O error if the file exists but cannot be read.
 pub async fn read_topic_id(dir: &Path) -> io::Result<Option<TopicId>> {
     read_or_warn(&dir.join(PARTITION_FILE), decode_topic_id).await
 }
 
 /// Returns whether a partition directory has only files that [`crate::Log::open`] writes before the topic id. A crash
 /// during the creation of a log leaves such a directory, which has no records.
+///
+/// # Errors
+/// Returns an I/O error if `dir` cannot be listed, including `NotFound` if it does not exist.
 pub async fn is_unclaimed(dir: &Path) -> io::Result<bool> {
     let precedes_topic_id = |name: &str| match name.strip_suffix(fs::TEMP_FILE_SUFFIX) {
         Some(unfinished) => unfinished == PARTITION_FILE || unfinished == journal::FENCE_FILE,

@@ -333,6 +333,10 @@ pub enum SliceMismatch {
 /// `end` (R9).
 ///
 /// `slice_epoch` is the epoch from the manifest, or `None` for directly replicated batches, which may span epochs.
+///
+/// # Errors
+/// [`SliceMismatch::Epoch`] if a batch is not of `slice_epoch`, or [`SliceMismatch::Base`] if a new batch leaves a gap
+/// or overlaps the preceding records.
 pub fn first_needed(
     batches: impl IntoIterator<Item = BatchSpan>,
     end: Offset,

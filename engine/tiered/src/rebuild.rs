@@ -41,6 +41,9 @@ pub struct SegmentFinder {
 
 impl SegmentFinder {
     /// Returns the partitions that have objects, with at most one request for each.
+    ///
+    /// # Errors
+    /// Returns the store's error if a listing still fails after retries.
     pub async fn partitions(&self) -> Result<BTreeSet<TopicIdPartition>, StoreError> {
         let mut found = BTreeSet::new();
         let mut pages = Pages::new(&*self.store, self.space.root());
@@ -57,6 +60,9 @@ impl SegmentFinder {
     ///
     /// Segments whose upload did not finish, or whose deletion has begun, are omitted. So are those that add nothing to
     /// an earlier segment, and those whose records an unclean election has replaced.
+    ///
+    /// # Errors
+    /// Returns the store's error if a listing or the download of a manifest still fails after retries.
     pub async fn segments(&self, key: TopicIdPartition) -> Result<Vec<RemoteSegment>, StoreError> {
         let prefix = self.space.partition_prefix(&key);
         let mut objects = BTreeMap::<Uuid, Vec<ListedObject>>::new();
@@ -88,6 +94,10 @@ impl SegmentFinder {
     }
 
     /// Reads the manifest of a known segment. Returns `None` if it is missing or corrupt.
+    ///
+    /// # Errors
+    /// Returns the store's error if the download still fails after retries, or if the manifest is invalid but its
+    /// corruption cannot be confirmed.
     pub async fn manifest(
         &self,
         key: &TopicIdPartition,

@@ -17,8 +17,11 @@ const RETRY_DEADLINE: Duration = Duration::from_secs(30);
 /// attempts.
 const MIN_ATTEMPTS: u32 = 3;
 
-/// Runs a store request until it succeeds, fails permanently, or has been retried for 30 seconds. Returns the
-/// result of the last attempt.
+/// Runs a store request until it succeeds, fails permanently, or has been retried for 30 seconds.
+///
+/// # Errors
+/// Returns the error of the last attempt. [`StoreError::InvalidResponse`] is returned only once it has occurred twice
+/// or the time has run out.
 pub async fn with_retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
     let mut elapsed = Duration::ZERO;
     let mut saw_corruption = false;

@@ -56,6 +56,10 @@ pub enum DecompressSliceError {
 }
 
 /// Returns the record batches of a slice, decompressing them if necessary. An uncompressed slice is not copied.
+///
+/// # Errors
+/// [`DecompressSliceError::Codec`] if the bytes cannot be decompressed, or [`DecompressSliceError::LengthMismatch`] if
+/// the result does not have the length in `header`.
 pub fn decompress_slice(header: &SliceHeader, stored: Bytes) -> Result<Bytes, DecompressSliceError> {
     if header.codec == Compression::None {
         return Ok(stored);

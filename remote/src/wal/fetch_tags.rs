@@ -149,6 +149,8 @@ impl WalRequest {
         out.into()
     }
 
+    /// # Errors
+    /// Fails if the version is unknown, a field is out of range, or the input is truncated or has trailing bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Cursor::new(bytes).read_to_end(|input| {
             check_version(input)?;
@@ -220,6 +222,8 @@ impl WalResponse {
         out.into()
     }
 
+    /// # Errors
+    /// Fails if the version is unknown, a field is out of range, or the input is truncated or has trailing bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Cursor::new(bytes).read_to_end(|input| {
             check_version(input)?;

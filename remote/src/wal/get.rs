@@ -169,12 +169,19 @@ impl SelectedSlices {
     }
 
     /// Validates the slices and decompresses them if necessary. Uncompressed slices share the download buffer.
+    ///
+    /// # Errors
+    /// Returns the error of [`check_slice`] for the first invalid slice.
     pub fn open(self) -> Result<Vec<SliceBytes>, GetError> {
         self.slices.into_iter().map(|(index, header, pieces)| check_slice(index, header, join(pieces))).collect()
     }
 }
 
 /// Validates the bytes `0..get_end` of an object and returns every slice that lies entirely within them.
+///
+/// # Errors
+/// Fails if the head of the object is incomplete or invalid, the object does not match the reference, or a slice fails
+/// [`check_slice`].
 pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<SliceBytes>, GetError> {
     select(object, &DownloadedRanges(vec![(0, bytes.clone())]), |_| true)?.open()
 }
@@ -235,6 +242,10 @@ fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<()
 
 /// Validates the stored bytes of the slice at `index` against its manifest entry. The bytes are copied only if they are
 /// compressed.
+///
+/// # Errors
+/// [`GetError::SliceChecksum`] if the CRC differs, [`GetError::Decompression`] if the slice cannot be decompressed, or
+/// [`GetError::Batches`] if its batches do not match the offsets or the leader epoch in `header`.
 pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<SliceBytes, GetError> {
     let key = header.key;
     let found = crc::crc32c(&part);

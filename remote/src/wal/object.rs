@@ -241,6 +241,10 @@ pub struct Prelude {
 }
 
 /// Decodes and validates the prelude only.
+///
+/// # Errors
+/// Fails if `bytes` is shorter than the 32-byte prelude, the magic or the checksum is wrong, the version or the flags
+/// are unsupported, or the lengths are impossible.
 pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
     let Some(prelude) = bytes.first_chunk::<32>() else {
         return Err(ObjectError::Truncated { got: bytes.len(), needed: 32 });

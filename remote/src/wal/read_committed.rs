@@ -44,6 +44,10 @@ impl ReadCommittedFilter {
     }
 
     /// Adds the next whole batches of the partition, and passes each batch that has become visible to `emit`.
+    ///
+    /// # Errors
+    /// [`TransactionTooLong`] if the batches that open transactions hold back exceed the filter's byte limit. All of
+    /// `batches` have been added nevertheless.
     pub fn add_batches(&mut self, batches: &[u8], mut emit: impl FnMut(&[u8])) -> Result<(), TransactionTooLong> {
         for batch in headers(batches) {
             let attributes = batch.header.attributes;

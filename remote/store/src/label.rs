@@ -36,6 +36,10 @@ pub enum LabelError {
 }
 
 /// Labels the bucket with `number` if it has no label yet, and verifies the existing label otherwise.
+///
+/// # Errors
+/// [`LabelError::IndexMismatch`] if the bucket is labelled with another number, [`LabelError::Unlabeled`] if the label
+/// disappears before it is read, or [`LabelError::Store`] if a request fails.
 pub async fn create_or_verify(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), LabelError> {
     let key = space.label();
     match store.put(Put { key: key.clone(), parts: vec![text(number)], create_only: CreateOnly::Yes }).await {
@@ -46,6 +50,9 @@ pub async fn create_or_verify(store: &dyn ObjectStore, space: &KeySpace, number:
 }
 
 /// Verifies and rewrites the label, which marks the cluster's objects in this bucket as still in use.
+///
+/// # Errors
+/// Those of [`verify`], in which case nothing is written, or [`LabelError::Store`] if the PUT fails.
 pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), LabelError> {
     let key = space.label();
     verify(store.get(&key, 0..LABEL_LENGTH).await, number)?;
@@ -57,12 +64,19 @@ pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Res
 ///
 /// While any broker is running, this time is at most an hour old and never in the future. It is therefore a safe
 /// reference for object ages that does not depend on broker clocks.
+///
+/// # Errors
+/// Returns the store's error if the listing fails. The request is not retried.
 pub async fn modified_ms(store: &dyn ObjectStore, space: &KeySpace) -> Result<Option<i64>, StoreError> {
     let listing = store.list(space.label().as_str(), None).await?;
     Ok(listing.objects.first().map(|label| label.modified_ms))
 }
 
 /// Checks the result of reading a label against the expected index `number`.
+///
+/// # Errors
+/// [`LabelError::IndexMismatch`] if the label differs, [`LabelError::Unlabeled`] if there is none, or
+/// [`LabelError::Store`] if the read has failed otherwise.
 pub fn verify(label: Result<Bytes, StoreError>, number: u8) -> Result<(), LabelError> {
     match label {
         Ok(label) if label == text(number) => Ok(()),

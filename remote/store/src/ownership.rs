@@ -16,6 +16,9 @@ use super::pages::list_all;
 ///
 /// Operators can give two clusters the same ID, and a cluster that is formatted again may keep its ID. Each of them
 /// writes its own marker before any other object. Returns `None` if there are markers of several incarnations, or none.
+///
+/// # Errors
+/// Returns the store's error if the markers cannot be listed or read.
 pub async fn exclusive_since_ms(
     store: &dyn ObjectStore,
     prefix: &str,

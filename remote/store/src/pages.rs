@@ -45,6 +45,9 @@ impl<'a> Pages<'a> {
 }
 
 /// Returns all objects under `prefix`, sorted by key.
+///
+/// # Errors
+/// Returns the store's error if a page cannot be listed.
 pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<ListedObject>, StoreError> {
     let mut found = Vec::new();
     let mut pages = Pages::new(store, prefix);
@@ -56,6 +59,9 @@ pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<Liste
 
 /// Returns the names of the directories directly below `root`, which is empty or ends with a slash. This takes at most
 /// one request per directory, and stops after `DIRS_MAX` of them.
+///
+/// # Errors
+/// Returns the store's error if a page cannot be listed.
 pub async fn list_dirs(store: &dyn ObjectStore, root: &str) -> Result<BTreeSet<String>, StoreError> {
     const DIRS_MAX: usize = 1000;
     let dir = |object: &ListedObject| Some(object.key.as_str().strip_prefix(root)?.split_once('/')?.0.to_owned());
@@ -74,6 +80,9 @@ pub async fn list_dirs(store: &dyn ObjectStore, root: &str) -> Result<BTreeSet<S
 }
 
 /// Returns whether all objects under `prefix` were written before `cutoff_ms`, according to the bucket's clock.
+///
+/// # Errors
+/// Returns the store's error if a page cannot be listed.
 pub async fn is_older_than(store: &dyn ObjectStore, prefix: &str, cutoff_ms: i64) -> Result<bool, StoreError> {
     let mut pages = Pages::new(store, prefix);
     while let Some(page) = pages.next().await? {

@@ -8,6 +8,9 @@ use sakia_io::{ShardSpec, Spawner, ThreadSpawner};
 use crate::error::BenchError;
 
 /// Runs a future on a temporary shard and returns its result.
+///
+/// # Errors
+/// Fails if the shard cannot be started, or if it exits before the future completes.
 pub fn block_on_shard<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, BenchError>
 where
     T: Send + 'static,

@@ -14,6 +14,9 @@ use signal_hook::{flag, low_level};
 const REPEAT_WINDOW: Duration = Duration::from_millis(300);
 
 /// Returns a flag that the first SIGINT or SIGTERM sets. A later one ends the process without cleaning up.
+///
+/// # Errors
+/// Returns the OS error if the signal handlers, their socket pair or their thread cannot be set up.
 pub fn watch_signals() -> io::Result<Arc<AtomicBool>> {
     let interrupt = Arc::new(AtomicBool::new(false));
     let is_fatal = Arc::new(AtomicBool::new(false));

@@ -5,6 +5,9 @@ use std::net::{Ipv4Addr, TcpListener};
 use crate::error::BenchError;
 
 /// Returns loopback ports that were free a moment ago. They differ, because all are bound at the same time.
+///
+/// # Errors
+/// Fails if `N` loopback ports cannot be bound at the same time.
 pub fn free_ports<const N: usize>() -> Result<[u16; N], BenchError> {
     let failed = |error| BenchError::with_context("failed to find a free port", error);
     let mut ports = [0; N];

@@ -81,6 +81,10 @@ pub enum BucketError {
 }
 
 /// Starts a server on a background thread. It runs until the returned handle is dropped.
+///
+/// # Errors
+/// [`BucketError::Listen`] if the address cannot be bound, [`BucketError::Data`] if the data directory cannot be
+/// opened, or [`BucketError::Runtime`] if a runtime or a thread cannot be started.
 pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
     let listen = |error| BucketError::Listen { address: config.listen, error };
     let listener = std::net::TcpListener::bind(config.listen).map_err(listen)?;

@@ -6,7 +6,10 @@ use sakia_metrics::{Gauges, Registry, declare_metrics, metric};
 
 use crate::error::CliError;
 
-/// Selects the driver of this process's shards. Fails if the config requires io_uring and it cannot be used.
+/// Selects the driver of this process's shards.
+///
+/// # Errors
+/// Fails if the config requires io_uring and it cannot be used.
 pub fn select(config: &BrokerConfig) -> Result<DriverKind, CliError> {
     let required = match config.io_driver {
         IoDriverChoice::Auto => None,

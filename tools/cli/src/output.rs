@@ -16,7 +16,10 @@ pub enum OutputFormat {
     Json,
 }
 
-/// Prints `value` as JSON, or the result of `text`. A closed pipe, as with `| head`, is not an error.
+/// Prints `value` as JSON, or the result of `text`.
+///
+/// # Errors
+/// Fails if standard output cannot be written. A closed pipe, as with `| head`, is not an error.
 pub fn print(form: OutputFormat, value: &Value, text: impl FnOnce() -> String) -> Result<(), CliError> {
     match form {
         OutputFormat::Json => write(&format!("{value:#}\n")),
@@ -25,6 +28,9 @@ pub fn print(form: OutputFormat, value: &Value, text: impl FnOnce() -> String) -
 }
 
 /// Prints one event of a command that runs until it is stopped, as one line of JSON or as `text`. An error may follow.
+///
+/// # Errors
+/// Fails if standard output cannot be written. A closed pipe is not an error.
 pub fn print_event(form: OutputFormat, value: &Value, text: &str) -> Result<(), CliError> {
     match form {
         OutputFormat::Json => write_to_stdout(&format!("{value}\n")),

@@ -8,6 +8,9 @@ use std::path::Path;
 use crate::error::CliError;
 
 /// Replaces a file atomically with one that only its owner can access. Missing directories are created alike.
+///
+/// # Errors
+/// Fails if a directory or the file cannot be written. An existing file is then unchanged.
 pub fn write(path: &Path, text: &str) -> Result<(), CliError> {
     let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
     let replace = || {

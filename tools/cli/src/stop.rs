@@ -22,6 +22,9 @@ pub enum Input {
 
 /// Sends an event for each SIGTERM and SIGINT. The handlers replace the default ones, which would terminate the process
 /// immediately.
+///
+/// # Errors
+/// Returns the OS error if the signal handlers, their socket pair or their thread cannot be set up.
 pub fn on_signal<T: Send + 'static>(sender: Sender<T>, make_event: impl Fn() -> T + Send + 'static) -> io::Result<()> {
     let (mut reader, writer) = UnixStream::pair()?;
     signal_hook::low_level::pipe::register(SIGINT, writer.try_clone()?)?;
@@ -34,6 +37,9 @@ pub fn on_signal<T: Send + 'static>(sender: Sender<T>, make_event: impl Fn() -> 
 }
 
 /// Sends `event` when standard input is closed, if it is watched.
+///
+/// # Errors
+/// Returns the OS error if the thread that reads the input cannot be started.
 pub fn on_input_end<T: Send + 'static>(input: Input, sender: Sender<T>, event: T) -> io::Result<()> {
     if input == Input::Ignored {
         return Ok(());

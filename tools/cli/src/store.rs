@@ -42,6 +42,9 @@ fn open_error(origin: &'static str) -> impl Fn(OpenError) -> CliError {
 }
 
 /// Opens a broker's tiered storage.
+///
+/// # Errors
+/// Fails if `remote.log.storage.url` is invalid, or if the store cannot be set up from it and the environment.
 pub fn open_tier(config: &BrokerConfig) -> Result<OpenedStore, CliError> {
     let tier = &config.tiered_storage;
     open::open(&tier.url, "store-tier".to_owned(), config.wal.store_threads, tier.request_timeout, variables())
@@ -49,6 +52,9 @@ pub fn open_tier(config: &BrokerConfig) -> Result<OpenedStore, CliError> {
 }
 
 /// Opens the buckets in `remote.wal.storage.url`, in the order of their indexes.
+///
+/// # Errors
+/// Fails if a URL is invalid, the key prefixes differ, or a store cannot be set up from its URL and the environment.
 pub fn open_all(config: &BrokerConfig) -> Result<Vec<OpenedStore>, CliError> {
     let wal = &config.wal;
     open::open_all(&wal.url, wal.store_threads, wal.request_timeout, &variables())
@@ -62,6 +68,9 @@ pub(crate) fn open_all_for_tool(urls: &str) -> Result<Vec<OpenedStore>, CliError
 
 /// Probes each bucket in the background and logs missing capabilities. An unreachable bucket is probed again later. The
 /// broker advertises the given acknowledgement capability once all buckets are known to support conditional writes.
+///
+/// # Errors
+/// Returns the OS error if a probe thread cannot be started. The probes that have started keep running.
 pub fn probe_in_background(
     buckets: &[OpenedStore],
     capabilities: &StoreCapabilities,

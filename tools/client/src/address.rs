@@ -35,6 +35,9 @@ impl BrokerAddress {
     }
 
     /// Returns the address of a broker from a Metadata response.
+    ///
+    /// # Errors
+    /// Fails if the port is out of range.
     pub fn of(broker: &MetadataResponseBroker) -> Result<Self, ClientError> {
         Self::advertised(broker.node_id, &broker.host, broker.port)
     }

@@ -125,6 +125,9 @@ impl Client {
     }
 
     /// Returns the cluster id and all registered brokers, including fenced ones.
+    ///
+    /// # Errors
+    /// Fails if the request fails, or with [`ClientError::Rejected`] if the broker responds with an error code.
     pub fn describe_cluster(&mut self) -> Result<DescribeClusterResponse, ClientError> {
         let include_fenced_brokers = self.versions().highest(ApiKey::DescribeCluster) >= Some(2);
         let response = self.call(&DescribeClusterRequest { include_fenced_brokers, ..Default::default() })?;
@@ -133,6 +136,9 @@ impl Client {
     }
 
     /// Removes the registration of a broker, without moving its replicas. It succeeds if there is none.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `CLUSTER_AUTHORIZATION_FAILED`.
     pub fn unregister_broker(&mut self, broker_id: i32) -> Result<(), ClientError> {
         let response = self.call(&UnregisterBrokerRequest { broker_id })?;
         match ErrorCode::from_wire(response.error_code) {
@@ -142,6 +148,9 @@ impl Client {
     }
 
     /// Returns the log directories of the connected broker, with the sizes of `topics`, or of all topics for `None`.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected as a whole. The error code of each directory is not checked.
     pub fn describe_log_dirs(
         &mut self,
         topics: Option<Vec<DescribableLogDirTopic>>,
@@ -198,6 +207,9 @@ impl Client {
     }
 
     /// Deletes topics, and returns for each either its name or the reason why it was not deleted.
+    ///
+    /// # Errors
+    /// Fails if the request fails or does not reach the active controller. Topics may have been deleted nevertheless.
     pub fn delete_each_topic(&mut self, names: &[String]) -> Result<Vec<Result<String, ClientError>>, ClientError> {
         // Versions below 6 use `topic_names` and later versions use `topics`. The encoder writes only the field that
         // applies.
@@ -248,13 +260,19 @@ impl Client {
     }
 
     /// Returns the committed offsets of a group. The connected broker must be the group's coordinator.
+    ///
+    /// # Errors
+    /// Fails if the request fails, or is rejected for the group or any partition, for example with `NOT_COORDINATOR`.
     pub fn committed_offsets(&mut self, group: &str) -> Result<PartitionOffsets, ClientError> {
         let committed = self.committed_offsets_with_metadata(group, false)?;
         Ok(committed.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
     }
 
-    /// Like [`Self::committed_offsets`], with everything that was committed. With `require_stable`, it fails with
-    /// `UNSTABLE_OFFSET_COMMIT` while an unfinished transaction has offsets of the group (KIP-447).
+    /// Like [`Self::committed_offsets`], with everything that was committed.
+    ///
+    /// # Errors
+    /// Those of [`Self::committed_offsets`]. With `require_stable`, it also fails with `UNSTABLE_OFFSET_COMMIT` while
+    /// an unfinished transaction has offsets of the group (KIP-447).
     pub fn committed_offsets_with_metadata(
         &mut self,
         group: &str,
@@ -295,11 +313,17 @@ impl Client {
     }
 
     /// Returns the values of those `keys` that the connected broker has. `node_id` must be the id of that broker.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `CLUSTER_AUTHORIZATION_FAILED`.
     pub fn broker_configs(&mut self, node_id: i32, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
         self.describe_configs(RESOURCE_BROKER, &node_id.to_string(), keys, &format!("configs of broker {node_id}"))
     }
 
     /// Returns the effective values of those `keys` that a topic has.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `UNKNOWN_TOPIC_OR_PARTITION`.
     pub fn topic_configs(&mut self, topic: &str, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
         self.describe_configs(RESOURCE_TOPIC, topic, keys, &format!("configs of topic {topic}"))
     }
@@ -332,6 +356,9 @@ impl Client {
     }
 
     /// Like [`Self::configs_of_topics`], with a result for each topic.
+    ///
+    /// # Errors
+    /// Fails if a request fails. A rejected topic has an error as its result, and an unknown topic is omitted.
     pub fn configs_of_each_topic(
         &mut self,
         topics: &[&str],
@@ -365,6 +392,9 @@ impl Client {
     }
 
     /// Sets configs of a topic, and resets those whose value is `None`.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `INVALID_CONFIG`.
     pub fn alter_topic_configs(
         &mut self,
         topic: &str,
@@ -402,6 +432,9 @@ impl Client {
 
     /// Elects the leaders of `partitions`, or of all partitions for `None`. The results omit the partitions that needed
     /// no election.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected as a whole. The error of a single partition is in its result.
     pub fn elect_leaders(
         &mut self,
         election: ElectionType,
@@ -438,6 +471,9 @@ impl Client {
     }
 
     /// Starts, replaces or cancels reassignments, and returns the outcome of each in the order of `reassignments`.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected as a whole. The error of a single partition is in its result.
     pub fn alter_partition_reassignments(
         &mut self,
         reassignments: &[NewReassignment],
@@ -470,6 +506,9 @@ impl Client {
     }
 
     /// Returns all reassignments in progress.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `CLUSTER_AUTHORIZATION_FAILED`.
     pub fn list_partition_reassignments(&mut self) -> Result<Vec<OngoingReassignment>, ClientError> {
         let request = ListPartitionReassignmentsRequest { timeout_ms: BROKER_TIMEOUT_MS, topics: None };
         let response = self.on_controller(|client| {

@@ -39,7 +39,10 @@ pub struct PartitionResults<T> {
 }
 
 impl<T> PartitionResults<T> {
-    /// Returns the values, unless any partition has failed.
+    /// Returns the values of all partitions.
+    ///
+    /// # Errors
+    /// Returns the combined error of the partitions that have failed, and discards the values of the others.
     pub fn complete(self) -> Result<BTreeMap<TopicPartition, T>, ClientError> {
         self.error.map_or(Ok(self.values), Err)
     }
@@ -87,6 +90,9 @@ pub struct ClusterClient {
 
 impl ClusterClient {
     /// Connects to the first broker that responds. With a `retry_timeout` of zero, each operation is attempted once.
+    ///
+    /// # Errors
+    /// Those of [`Bootstrap::connect`]. `retry_timeout` does not apply to this first connection.
     pub fn connect(bootstrap: &Bootstrap, retry_timeout: Duration) -> Result<Self, ClientError> {
         Ok(Self {
             any_broker: Ok(bootstrap.connect()?),
@@ -113,6 +119,10 @@ impl ClusterClient {
     }
 
     /// Runs an operation once, on any broker.
+    ///
+    /// # Errors
+    /// Fails if no known broker accepts a connection, or with the error of `operation`. After a connection failure, the
+    /// next call tries the other brokers first.
     pub fn on_any_broker<T>(
         &mut self,
         operation: impl FnOnce(&mut Client) -> Result<T, ClientError>,
@@ -217,6 +227,9 @@ impl ClusterClient {
     }
 
     /// Runs an operation once, on the broker at `address`.
+    ///
+    /// # Errors
+    /// Fails if the broker cannot be connected to, or with the error of `operation`.
     pub fn on_broker<T>(
         &mut self,
         address: &BrokerAddress,
@@ -245,6 +258,9 @@ impl ClusterClient {
     }
 
     /// Repeats an operation until it succeeds, fails with an error that is not retriable, or the retry timeout ends.
+    ///
+    /// # Errors
+    /// Returns the first error that is not retriable, or the last error at the retry timeout or an interrupt.
     pub fn with_retries<T>(
         &mut self,
         operation: impl Fn(&mut Self) -> Result<T, ClientError>,

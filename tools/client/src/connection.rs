@@ -90,6 +90,9 @@ impl Client {
     }
 
     /// Connects to another broker with the credentials, the `client.id` and the timeout of this connection.
+    ///
+    /// # Errors
+    /// Fails if the address is unreachable, the server does not speak the Kafka protocol, or authentication fails.
     pub fn connect_to(&self, address: &BrokerAddress) -> Result<Self, ClientError> {
         self.connector.connect_with_timeout(address, self.timeout)
     }
@@ -116,12 +119,19 @@ impl Client {
     }
 
     /// Sends a request with the highest common version that identifies topics by name.
+    ///
+    /// # Errors
+    /// [`ClientError::Unsupported`] if there is no such version, or any error of [`Self::call_with_version`].
     pub fn call_with_topic_names<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
         let version = self.versions().highest_with_topic_names(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
         self.call_with_version(request, version)
     }
 
     /// Fetches from this broker, which never responds with a preferred read replica.
+    ///
+    /// # Errors
+    /// [`ClientError::Unsupported`] if there is no common version of Fetch, or any error of
+    /// [`Self::call_with_version`].
     pub fn fetch(&mut self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
         let version = self.versions().highest(ApiKey::Fetch).ok_or_else(|| self.unsupported(ApiKey::Fetch))?;
         self.call_with_version(request, version.min(FETCH_VERSION_MAX))

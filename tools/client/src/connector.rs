@@ -90,6 +90,9 @@ impl Connector {
     }
 
     /// Connects like [`Self::connect`], with the given timeout for connecting and for each response.
+    ///
+    /// # Errors
+    /// Fails if the address is unreachable, the server does not speak the Kafka protocol, or authentication fails.
     pub fn connect_with_timeout(&self, address: &BrokerAddress, timeout: Duration) -> Result<Client, ClientError> {
         let mut client = Client::open(self, address, timeout)?;
         client.authenticate()?;
@@ -136,6 +139,10 @@ pub struct Bootstrap {
 
 impl Bootstrap {
     /// Connects to the first broker that responds.
+    ///
+    /// # Errors
+    /// Fails if no bootstrap address accepts a connection and the credentials. The error is the first failure of TLS or
+    /// SASL if there is one, and otherwise lists the failure of each address.
     pub fn connect(&self) -> Result<Client, ClientError> {
         self.connector.connect_any(&self.addresses)
     }

@@ -91,6 +91,9 @@ fn join_errors(errors: &[ClientError]) -> String {
 }
 
 /// Converts an error code to an error that names the resource. If the broker sent no message, a hint is added.
+///
+/// # Errors
+/// [`ClientError::Rejected`] unless `code` is `NONE` (0).
 pub fn check(code: i16, resource: &str, message: Option<&str>) -> Result<(), ClientError> {
     let code = ErrorCode::from_wire(code);
     if code.is_none() {

@@ -68,6 +68,9 @@ impl ClusterClient {
 impl Client {
     /// Returns an offset of each partition, which the connected broker must lead. `timestamp` is one of the constants
     /// in [`sakia_protocol::list_offsets`] or a time in milliseconds. The offset is -1 if all records are older.
+    ///
+    /// # Errors
+    /// Fails if the request fails. The error code of a partition is reported in its result.
     pub fn partition_offsets<'a>(
         &mut self,
         partitions: impl IntoIterator<Item = &'a TopicPartition>,
@@ -104,6 +107,9 @@ impl Client {
     }
 
     /// Like [`Self::commit_offsets`], with leader epochs and metadata.
+    ///
+    /// # Errors
+    /// Those of [`Self::commit_offsets`].
     pub fn commit_offsets_with_metadata(&mut self, group: &str, offsets: &CommittedOffsets) -> Result<(), ClientError> {
         let topics = group_by_topic(offsets, |partition_index, committed| OffsetCommitRequestPartition {
             partition_index,
@@ -154,6 +160,9 @@ impl Client {
     }
 
     /// Returns the groups that the connected broker coordinates.
+    ///
+    /// # Errors
+    /// Fails if the request fails, or with [`ClientError::Rejected`] if the broker responds with an error code.
     pub fn list_groups(&mut self) -> Result<Vec<ListedGroup>, ClientError> {
         let response = self.call(&ListGroupsRequest::default())?;
         check(response.error_code, "groups", None)?;
@@ -162,6 +171,9 @@ impl Client {
 
     /// Describes a group of either type, or returns `None` if it does not exist. The connected broker must be the
     /// group's coordinator.
+    ///
+    /// # Errors
+    /// Fails if a request fails or is rejected for the group, for example with `NOT_COORDINATOR`.
     pub fn describe_group(&mut self, group: &str) -> Result<Option<GroupDescription>, ClientError> {
         let request = DescribeGroupsRequest { groups: vec![group.to_owned()], ..Default::default() };
         let classic = self.call(&request)?.groups.pop().map(GroupDescription::from);

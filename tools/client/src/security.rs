@@ -110,6 +110,9 @@ impl Client {
     }
 
     /// Returns the quotas of all entities, by key.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `CLUSTER_AUTHORIZATION_FAILED`.
     pub fn client_quotas(&mut self) -> Result<BTreeMap<ClientQuotaEntity, BTreeMap<String, f64>>, ClientError> {
         let response = self.call(&DescribeClientQuotasRequest { components: Vec::new(), strict: false })?;
         check(response.error_code, "listing quotas", response.error_message.as_deref())?;
@@ -121,6 +124,9 @@ impl Client {
     }
 
     /// Sets quotas of an entity by key, and removes those whose value is `None`.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `INVALID_REQUEST` for an unknown quota key.
     pub fn alter_client_quotas(
         &mut self,
         entity: &ClientQuotaEntity,
@@ -142,6 +148,9 @@ impl Client {
     }
 
     /// Returns all users that have a SCRAM credential.
+    ///
+    /// # Errors
+    /// Fails if the request fails, or is rejected as a whole or for any user.
     pub fn scram_users(&mut self) -> Result<ScramUsers, ClientError> {
         let response = self.call(&DescribeUserScramCredentialsRequest { users: None })?;
         check(response.error_code, "listing users", response.error_message.as_deref())?;
@@ -157,6 +166,9 @@ impl Client {
     }
 
     /// Creates or replaces the credential of a user for one mechanism, with a new random salt.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `UNACCEPTABLE_CREDENTIAL` for too few iterations.
     pub fn set_scram_password(
         &mut self,
         user: &str,

@@ -57,6 +57,10 @@ impl ClusterClient {
 
     /// Fences the producer of a transactional ID as a new instance of it would, and waits until its transaction has
     /// ended. The coordinator aborts the transaction, unless it has already decided to commit it.
+    ///
+    /// # Errors
+    /// Fails if the coordinator cannot be reached or rejects the request, or if the transaction has not ended by the
+    /// retry timeout. The producer may have been fenced nevertheless.
     pub fn fence_producer(&mut self, transaction: &TransactionState) -> Result<(), ClientError> {
         let id = &transaction.transactional_id;
         let request = InitProducerIdRequest {
@@ -83,6 +87,10 @@ impl ClusterClient {
 
 /// Describes the transactional IDs that the connected broker coordinates and that were in one of `states` when it
 /// listed them, or all of them if `states` is empty. The broker omits the IDs that the user may not describe.
+///
+/// # Errors
+/// Fails if a request fails, the listing is rejected, or a listed ID cannot be described. An ID that has expired since
+/// the listing is omitted.
 pub fn list(client: &mut Client, states: &[&str]) -> Result<Vec<TransactionState>, ClientError> {
     let state_filters = states.iter().map(|state| (*state).to_owned()).collect();
     let listed = client.call(&ListTransactionsRequest { state_filters, ..Default::default() })?;
@@ -102,6 +110,9 @@ pub fn list(client: &mut Client, states: &[&str]) -> Result<Vec<TransactionState
 }
 
 /// Returns the transactions that are open in each partition, which the connected broker must lead.
+///
+/// # Errors
+/// Fails if the request fails. The error code of a partition is reported in its result.
 pub fn open_in<'a>(
     client: &mut Client,
     partitions: impl IntoIterator<Item = &'a TopicPartition>,
@@ -122,6 +133,9 @@ pub fn open_in<'a>(
 
 /// Writes abort markers to a partition that the connected broker leads. No coordinator learns of them, so this
 /// breaks the atomicity of a transaction that one still knows.
+///
+/// # Errors
+/// Fails if the request fails or any marker is rejected. The other markers may have been written.
 pub fn write_abort_markers(
     client: &mut Client,
     partition: &TopicPartition,

@@ -30,6 +30,9 @@ pub fn protocol_dir() -> PathBuf {
 }
 
 /// Parses all schema files and returns them sorted by API key.
+///
+/// # Errors
+/// [`CodegenError::Read`] if the directory or a file cannot be read, or [`CodegenError::Schema`] if a file is invalid.
 pub fn read_schemas() -> Result<Vec<Api>, CodegenError> {
     let dir = protocol_dir().join("schema");
     let entries = fs::read_dir(&dir).map_err(|source| CodegenError::Read { path: dir.clone(), source })?;
@@ -46,6 +49,9 @@ pub fn read_schemas() -> Result<Vec<Api>, CodegenError> {
 }
 
 /// Generates the contents of all files in `protocol/src/messages` without writing them.
+///
+/// # Errors
+/// Those of [`read_schemas`]. Also fails if `rustfmt` cannot be run, rejects the code, or prints invalid UTF-8.
 pub fn generate() -> Result<Vec<SourceFile>, CodegenError> {
     let apis = read_schemas()?;
     let dir = protocol_dir().join("src/messages");

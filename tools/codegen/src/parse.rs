@@ -11,6 +11,9 @@ struct Line<'a> {
     comment: &'a str,
 }
 
+/// # Errors
+/// [`SchemaError::Empty`] if there is no definition, [`SchemaError::Syntax`] for a malformed line, or another variant
+/// if the structs, tags or messages are inconsistent.
 pub fn parse(text: &str) -> Result<Api, SchemaError> {
     let mut comment = Vec::new();
     let mut lines = Vec::new();

@@ -79,6 +79,9 @@ impl Promotion {
     }
 
     /// Connects to the source. Without it, nothing is checked and no offsets are copied.
+    ///
+    /// # Errors
+    /// Fails if the source or the target cannot be connected to. The promotion is then unchanged.
     pub fn connect(&mut self, source: &Bootstrap) -> Result<(), MirrorError> {
         let source = connect_to_source(source, RETRY_TIMEOUT).map_err(|error| CopyError::at_source(&error))?;
         self.clusters = Some(Clusters { source, target: connect_to_target(&self.target, RETRY_TIMEOUT)? });
@@ -196,6 +199,10 @@ impl Promotion {
     }
 
     /// Fences the mirrors, and returns what the source has received since it was last checked.
+    ///
+    /// # Errors
+    /// Fails if the state of a topic cannot be changed, or if a leader has not confirmed the fence by the retry
+    /// timeout. Some topics may then already be fenced.
     pub fn fence(&mut self) -> Result<BTreeSet<String>, MirrorError> {
         let promoting = BTreeMap::from([(MIRROR_STATE.to_owned(), Some(MirrorState::Promoting.name().to_owned()))]);
         for (name, _) in self.topics.iter().filter(|(_, topic)| topic.state == MirrorState::Mirroring) {
@@ -224,6 +231,10 @@ impl Promotion {
     }
 
     /// Aborts the open transactions, and makes the topics writable. Returns the number of markers that it has written.
+    ///
+    /// # Errors
+    /// Fails if the target cannot describe the topics, abort a transaction or change a topic's config. Some topics may
+    /// then be writable already, but only if all open transactions have been aborted.
     pub fn finish(mut self) -> Result<usize, MirrorError> {
         // If another promotion has finished meanwhile, the open transactions belong to the topic's new producers.
         let current = self.client.with_retries(|client| describe_topics(client, &self.selection))?;

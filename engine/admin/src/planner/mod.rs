@@ -87,6 +87,9 @@ pub fn rebalance(cluster: &Cluster) -> Vec<Move> {
 }
 
 /// Returns the moves that empty the drained brokers. No other replica moves, and pinned partitions stay.
+///
+/// # Errors
+/// [`TooFewBrokers`] if a replica must move but every usable broker already has a replica of its partition.
 pub fn drain(cluster: &Cluster) -> Result<Vec<Move>, TooFewBrokers> {
     let mut layout = Layout::new(cluster);
     if let Some(partition) = repair::drain_brokers(&mut layout) {
@@ -98,6 +101,9 @@ pub fn drain(cluster: &Cluster) -> Result<Vec<Move>, TooFewBrokers> {
 }
 
 /// Returns the moves that give each partition of `topic` `factor` replicas. They only add or only remove replicas.
+///
+/// # Errors
+/// [`TooFewBrokers`] if a partition needs another replica but every usable broker already has one.
 pub fn resize(cluster: &Cluster, topic: &str, factor: usize) -> Result<Vec<Move>, TooFewBrokers> {
     let mut layout = Layout::new(cluster);
     match repair::resize(&mut layout, topic, factor) {

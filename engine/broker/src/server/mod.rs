@@ -167,12 +167,18 @@ pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
 }
 
 /// Starts a broker and a controller in one process. Both must have the same config and registry, which the broker
-/// serves over HTTP. A fatal error in either stops both. Errors are reported as by [`start_broker`].
+/// serves over HTTP. A fatal error in either stops both.
+///
+/// # Errors
+/// Fails if the control thread cannot be started. Later errors are reported as by [`start_broker`].
 pub fn start_combined(broker: BrokerStart, controller: ControllerStart) -> io::Result<ServerHandle> {
     start_control_thread(&*broker.spawner.clone(), async move |process| run_combined(broker, controller, process).await)
 }
 
-/// Starts a controller. Errors are reported as by [`start_broker`].
+/// Starts a controller.
+///
+/// # Errors
+/// Fails if the control thread cannot be started. Later errors are reported as by [`start_broker`].
 pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
     start_control_thread(&*start.spawner.clone(), async move |process| run_controller(start, process).await)
 }

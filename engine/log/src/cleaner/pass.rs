@@ -73,6 +73,10 @@ impl Cleaner {
     /// Runs one pass over the segments that [`Log::find_cleanable`] has returned since the previous pass.
     ///
     /// The future may be dropped only if the log is not used afterwards, because a swap may be in progress.
+    ///
+    /// # Errors
+    /// [`CleanError::Interrupted`] if a change to the log invalidates the pass; another pass can begin at once.
+    /// [`CleanError::Log`] if a segment is corrupt or unreadable, the disk is full, or the log is offline.
     pub async fn clean(&self, log: &Log, cleanable: &CleanableRange) -> Result<CleanerStats, CleanError> {
         let _cleaning = CleaningGuard::new(&log.cleaner_state().is_cleaning);
         let needs_from = cleanable.dirty_segments()[0].base;

@@ -27,6 +27,10 @@ enum SmallSegment {
 
 impl Log {
     /// Rolls the active segment if it has exceeded `segment.ms` or `segment_open_max`, even if the log is idle.
+    ///
+    /// # Errors
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is no longer open. [`LogError::DiskFull`] if the rolled
+    /// segment cannot be written; the roll itself has then taken effect.
     pub async fn roll_if_due(&self, now_ms: i64) -> Result<(), LogError> {
         let is_due = self.roll_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= now_ms);
         self.roll_if(now_ms, |_| is_due).await
@@ -62,6 +66,10 @@ impl Log {
     }
 
     /// Makes everything appended so far durable and returns the new recovery point.
+    ///
+    /// # Errors
+    /// [`LogError::Closed`] if the log is closed, [`LogError::Offline`] if a write or sync has failed, or
+    /// [`LogError::DiskFull`], after which the flush can be repeated.
     pub async fn flush(&self) -> Result<Offset, LogError> {
         let Parts { store, flusher, writer, .. } = &*self.0;
         let _maintenance = store.lock_for_maintenance().await?;
@@ -98,6 +106,9 @@ impl Log {
 
     /// Makes the written records durable if `flush.ms` has passed since the last sync. Concurrent calls for the logs of
     /// one journal share a sync.
+    ///
+    /// # Errors
+    /// Those of [`Self::flush`], if a flush is due.
     pub async fn flush_if_due(&self) -> Result<(), LogError> {
         let is_due = self.flush_deadline().is_some_and(|deadline| deadline <= now());
         if is_due && !self.0.writer.sync_through_journal().await? {
@@ -142,6 +153,9 @@ impl Log {
 
     /// Makes the log start offset durable in the partition directory. If the disk is full, that is left to the next
     /// [`Self::apply_retention`], which can free space.
+    ///
+    /// # Errors
+    /// [`LogError::Closed`] if the log is closed, or [`LogError::Offline`] if a write or sync has failed.
     pub async fn sync_log_start_offset(&self) -> Result<(), LogError> {
         let Parts { store, flusher, writer, log_start_file, .. } = &*self.0;
         if log_start_file.has(self.log_start_offset()) {
@@ -366,6 +380,9 @@ impl Log {
     /// Like [`Log::close`], but a small active segment is not synced and gets no state files, which saves nine syncs.
     ///
     /// The shutdown is clean once the caller has synced the file system and called [`Log::on_file_system_synced`].
+    ///
+    /// # Errors
+    /// Those of [`Log::close`].
     pub async fn close_unsynced(&self) -> Result<(), LogError> {
         self.write_and_close(SmallSegment::LeaveUnsynced).await.map_err(|error| self.0.health.fail_if_disk_full(error))
     }

@@ -577,6 +577,9 @@ impl Log {
     }
 
     /// Waits until every appended batch has been written.
+    ///
+    /// # Errors
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or goes offline before the wait ends.
     pub async fn wait_until_written(&self) -> Result<(), LogError> {
         self.0.writer.wait_until(|| self.0.writer.is_written()).await
     }
@@ -606,6 +609,9 @@ impl Log {
 
     /// Like [`Self::read`], but for a client: disk reads go through the shard's read cache, are limited in number, and
     /// run ahead of a sequential reader.
+    ///
+    /// # Errors
+    /// Those of [`Self::read`].
     pub async fn read_cached(
         &self,
         reader: ReaderKind,
@@ -681,7 +687,9 @@ impl Log {
     }
 
     /// Returns the timestamp (ms) and offset of the matching record between the log start offset and `below`, if any.
-    /// Fails like [`Self::read`].
+    ///
+    /// # Errors
+    /// Those of [`Self::read`].
     pub async fn offset_for_timestamp(
         &self,
         query: TimestampQuery,
@@ -691,7 +699,10 @@ impl Log {
     }
 
     /// Reads the largest timestamp (ms) of the first batch in `from..below` that has records for consumers, if there is
-    /// one. Fails like [`Self::read`].
+    /// one.
+    ///
+    /// # Errors
+    /// Those of [`Self::read`].
     pub async fn timestamp_at(&self, from: Offset, below: Offset) -> Result<Option<i64>, LogError> {
         TimestampSearch::new(&self.0.reader, &self.0.resources.search_permit).timestamp_at(from, below).await
     }
@@ -784,6 +795,11 @@ impl Log {
     /// Checks that a batch may be appended in `epoch` as far as its transaction is concerned. The caller must append it
     /// without awaiting anything first.
     ///
+    /// # Errors
+    /// - [`ProducerError::Fenced`] or [`ProducerError::CoordinatorFenced`] if an epoch of the batch is outdated.
+    /// - [`ProducerError::NotInTransaction`] if the transaction is neither open nor verified.
+    /// - [`ProducerError::OutOfOrder`] if an unknown producer of transaction version 2 does not start at sequence 0.
+    ///
     /// # Panics
     /// Panics if the origin is a marker but the batch is not.
     pub fn check_origin(
@@ -868,11 +884,18 @@ impl Log {
     }
 
     /// Durably records that the log starts at `start`, which may be below its first local segment.
+    ///
+    /// # Errors
+    /// [`LogError::DiskFull`], [`LogError::Offline`] or [`LogError::Closed`] if the record cannot be written.
     pub async fn begin_backfill(&self, start: Offset) -> Result<(), LogError> {
         self.0.backfill.begin(start).await
     }
 
     /// Writes `batches`, which directly precede those of `staged`, to a temporary file.
+    ///
+    /// # Errors
+    /// [`LogError::DiskFull`], [`LogError::Offline`] or [`LogError::Closed`] if the file cannot be written. `staged` is
+    /// then unchanged.
     pub async fn stage_batches(&self, staged: &mut StagedBatches, batches: Vec<Bytes>) -> Result<(), LogError> {
         self.0.backfill.stage(staged, batches).await
     }
@@ -911,6 +934,10 @@ impl Log {
     /// may have deleted a segment since the last one was prepended.
     ///
     /// `tiered` is the state at the end of the records that are in tiered storage, which do not count as missing.
+    ///
+    /// # Errors
+    /// [`LogError::DiskFull`], [`LogError::Offline`] or [`LogError::Closed`] if the files of the backfill cannot be
+    /// updated. The backfill has then not ended.
     pub async fn try_finish_backfill(&self, tiered: Option<&LogReset>) -> Result<bool, LogError> {
         self.0.backfill.try_finish(tiered).await
     }

@@ -113,6 +113,9 @@ impl Log {
 
     /// Discards all records and restarts the log at `at`. A follower does this when its log ends below the leader's log
     /// start offset.
+    ///
+    /// # Errors
+    /// Those of [`Self::reset`].
     pub async fn truncate_fully_and_start_at(&self, at: Offset) -> Result<(), LogError> {
         self.reset(LogReset { at, start: at, epochs: EpochCache::default(), producers: None }).await
     }

@@ -207,6 +207,12 @@ pub struct ProducerState {
 
 impl ProducerState {
     /// Validates a batch's producer epoch and sequence number without modifying the state.
+    ///
+    /// # Errors
+    /// - [`ProducerError::Fenced`] if the producer has a later epoch.
+    /// - [`ProducerError::OutOfOrder`] if the batch is neither the next one nor a recent duplicate.
+    /// - [`ProducerError::InsideTransaction`] if a non-transactional batch interrupts an open transaction.
+    /// - [`ProducerError::TooManyTransactions`] if the batch would open one transaction too many.
     pub fn check(&self, batch: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         let Some(BatchProducer { id, epoch, base_sequence }) = batch.producer else { return Ok(SequenceCheck::Append) };
         let known = self.unfenced(id, epoch)?;

@@ -54,6 +54,10 @@ impl ReplicaSession {
     }
 
     /// Applies a fetch, so that its first attempt reads the partitions that it updates.
+    ///
+    /// # Errors
+    /// [`FetchSessionError`] if the fetch is out of sequence or a change is invalid. The session may be partly updated,
+    /// so the connection must be closed.
     pub fn apply(&mut self, replica: FetchReplica, request: &WalRequest) -> Result<(), FetchSessionError> {
         self.state.apply_changes(request.sequence.number, &request.changes)?;
         let params = (replica, request.sequence.session, request.wants);

@@ -68,6 +68,10 @@ pub struct TooManyPartitions {
 
 impl ReplicaSessionRegistry {
     /// Admits a new session with this many partitions, which replaces the previous one in `slot`.
+    ///
+    /// # Errors
+    /// [`TooManyPartitions`] if `partitions` is far above the number of partitions in `image`. The registry is then
+    /// unchanged.
     pub fn admit(
         &mut self,
         slot: &Rc<ReplicaSessionSlot>,

@@ -19,6 +19,9 @@ use sakia_protocol::ids::BrokerEpoch;
 const FILE: &str = "intact-since";
 
 /// Reads the file at startup, or removes it if the directory may have lost writes since the previous start.
+///
+/// # Errors
+/// Returns an I/O error if the file cannot be read or removed. Malformed contents yield `None`.
 pub async fn load(log_dir: &Path, has_kept_writes: bool) -> io::Result<Option<BrokerEpoch>> {
     let path = log_dir.join(FILE);
     if !fs::exists(&path).await? {

@@ -292,6 +292,10 @@ fn parse_metrics_url(text: &str) -> Result<String, &'static str> {
 }
 
 /// Checks that a file can be written, without changing it or leaving it behind.
+///
+/// # Errors
+/// [`BenchError::Invalid`], which names `option`, if the file cannot be opened for writing, or if it was created for
+/// the check and cannot be removed.
 pub fn check_writable(option: &str, path: &Path) -> Result<(), BenchError> {
     let existed = path.symlink_metadata().is_ok();
     let opened = OpenOptions::new().append(true).create(true).open(path);

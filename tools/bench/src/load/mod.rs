@@ -179,7 +179,10 @@ impl Load {
         Ok(interval)
     }
 
-    /// Returns what happened since the previous call or the start, or the error that has ended the load.
+    /// Returns what happened since the previous call or the start.
+    ///
+    /// # Errors
+    /// Returns the error that has ended the load, if there is one.
     pub fn sample(&mut self) -> Result<Interval, BenchError> {
         self.context.control.check()?;
         let now = self.context.clock.now();
@@ -224,6 +227,9 @@ impl Load {
     }
 
     /// Stops producing, waits for the batches in flight, and completes the verification. Every wait has a time limit.
+    ///
+    /// # Errors
+    /// Returns the error that has ended the load, whether it occurred before or during the shutdown.
     pub fn stop(mut self) -> Result<LoadOutcome, BenchError> {
         let context = Arc::clone(&self.context);
         let control = &context.control;

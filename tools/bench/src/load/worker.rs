@@ -111,7 +111,10 @@ impl Worker {
     }
 }
 
-/// Fails with advice if io_uring is missing or forbidden, in which case glommio would panic.
+/// Checks that io_uring is usable, because glommio would otherwise panic.
+///
+/// # Errors
+/// [`BenchError::Invalid`], with advice, if io_uring is missing or forbidden.
 pub fn check_io_uring() -> Result<(), BenchError> {
     sakia_io::probe_io_uring_calls().map_err(|cause| {
         BenchError::Invalid(format!(

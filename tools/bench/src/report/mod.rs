@@ -76,12 +76,18 @@ pub fn run(args: &ReportArgs, print: impl Fn(&str) -> Result<(), BenchError>) ->
     }
 }
 
-/// Returns the HTML page that compares `runs`. Fails if there are none.
+/// Returns the HTML page that compares `runs`.
+///
+/// # Errors
+/// [`BenchError::Invalid`] if `runs` is empty. Also fails if the page template cannot be rendered.
 pub fn render(runs: &[RunResult]) -> Result<String, BenchError> {
     page::render(&groups::group_runs(runs)?)
 }
 
 /// Returns an SVG document with a bar for the throughput of each run. It is legible on light and dark pages.
+///
+/// # Errors
+/// [`BenchError::Invalid`] if `runs` is empty.
 pub fn headline_svg(runs: &[RunResult]) -> Result<String, BenchError> {
     Ok(figures::headline(&groups::group_runs(runs)?))
 }

@@ -56,11 +56,17 @@ impl Mode {
 
 impl Workload {
     /// Reads a workload file. The load has producers if the file has a key for producers, and likewise consumers.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, is malformed, or has an unknown key or an invalid value.
     pub fn read(file: &str) -> Result<Self, BenchError> {
         Self::from_settings(&Settings::load(file)?)
     }
 
     /// Like [`Self::read`], for the text of a workload file. Errors refer to it as `name`.
+    ///
+    /// # Errors
+    /// Fails if `text` is malformed, or has an unknown key or an invalid value.
     pub fn parse(name: &str, text: &str) -> Result<Self, BenchError> {
         Self::from_settings(&Settings::parse(name, text)?)
     }

@@ -220,6 +220,9 @@ pub(crate) fn variables() -> Vec<(String, String)> {
 }
 
 /// Adds `key=value` overrides from the command line.
+///
+/// # Errors
+/// Fails if an override has no `=`. The preceding overrides have then been added.
 pub fn add_overrides(properties: &mut Properties, texts: &[String]) -> Result<(), CliError> {
     for text in texts {
         let (name, value) = key_value("--override", text)?;

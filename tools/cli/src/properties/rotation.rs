@@ -22,11 +22,17 @@ pub struct SecretWatcher {
 }
 
 impl SecretWatcher {
+    /// # Errors
+    /// Fails if the config file cannot be read or is not in Java's properties format.
     pub fn new(args: &ServerConfigArgs) -> Result<Self, CliError> {
         Ok(Self { file: args.read_file()?, args: args.clone(), values: Properties::new() })
     }
 
     /// Returns the config with which the node starts, like [`ServerConfigArgs::check`].
+    ///
+    /// # Errors
+    /// Fails if an override is not `key=value` or the environment cannot be applied, for example because a variable
+    /// names an unreadable file. Invalid config values are reported as findings instead.
     pub fn check(&mut self) -> Result<(Option<BrokerConfig>, Vec<Finding>), CliError> {
         let (sources, resolution) = self.args.resolve(self.file.clone())?;
         self.values.clone_from(&sources.properties);

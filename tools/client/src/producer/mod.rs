@@ -133,6 +133,9 @@ pub struct Producer {
 
 impl Producer {
     /// Looks up the topic, and obtains a producer ID if `acks` is [`Acks::All`].
+    ///
+    /// # Errors
+    /// Fails if the topic does not exist or may not be described, or if a required producer ID cannot be obtained.
     pub fn new(
         mut cluster: ClusterClient,
         topic: &str,
@@ -194,7 +197,10 @@ impl Producer {
         if size > self.batch_bytes_max { self.flush() } else { Ok(()) }
     }
 
-    /// Fails with [`ClientError::InvalidArgument`] unless the topic has this partition.
+    /// Checks a partition index against the last known partition count.
+    ///
+    /// # Errors
+    /// [`ClientError::InvalidArgument`] unless the topic has this partition.
     pub fn check_partition(&self, partition: i32) -> Result<(), ClientError> {
         if (0..self.partition_count).contains(&partition) {
             return Ok(());
