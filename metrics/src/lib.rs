@@ -14,6 +14,26 @@
 //! - A scrape does not modify or reset any series.
 //! - Each family has a series limit. Updates for further label values go to one overflow series whose labels are all
 //!   [`OTHER`], so sums over the family remain exact.
+//!
+//! # Example
+//!
+//! ```
+//! use sakia_metrics::{Counters, Registry, declare_metrics, metric};
+//!
+//! declare_metrics! {
+//!     struct RequestMetrics {
+//!         /// Requests that were received.
+//!         requests: Counters = metric("requests_total").labels(&["api"]),
+//!     }
+//! }
+//!
+//! let registry = Registry::new();
+//! RequestMetrics::new(&registry).requests.with(&["Produce"]).increment();
+//!
+//! let mut page = String::new();
+//! registry.render(&mut page);
+//! assert!(page.contains(r#"requests_total{api="Produce"} 1"#));
+//! ```
 
 mod declare;
 mod gauge_guard;

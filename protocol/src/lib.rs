@@ -12,6 +12,22 @@
 //! - [`mirror`] has the rules for copying a log from another cluster at the same offsets.
 //! - [`produce_view`], [`fetch_view`] and [`fetch_response`] are hand-written, zero-copy replacements for the generated
 //!   Produce and Fetch types on the hot path. They share [`topic_ref`].
+//!
+//! # Example
+//!
+//! ```
+//! use sakia_protocol::api::Request;
+//! use sakia_protocol::codec::Reader;
+//! use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
+//! use sakia_protocol::messages::metadata::MetadataRequest;
+//!
+//! let header = RequestHeader { api_key: MetadataRequest::KEY, api_version: 12, correlation_id: 7, client_id: None };
+//! let frame = encode_request(&header, &MetadataRequest::default())?;
+//!
+//! let message = frame.slice(LENGTH_BYTES..);
+//! assert_eq!(RequestHeader::decode(&mut Reader::new(&message))?.correlation_id, 7);
+//! # Ok::<(), sakia_protocol::codec::WireError>(())
+//! ```
 
 pub mod api;
 pub mod batch;

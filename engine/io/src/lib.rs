@@ -14,6 +14,25 @@
 //!
 //! Code above this crate never reads a clock, generates random numbers or accesses the disk or network directly. A
 //! simulation can therefore be replayed from its seed. `unsafe` is allowed only in `memory` and `linux`.
+//!
+//! # Example
+//!
+//! The same code runs on a real shard and, as here with the `sim` feature, in virtual time.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use sakia_io::sim::World;
+//! use sakia_io::{TaskPriority, now, sleep, spawn};
+//!
+//! let world = World::new(1);
+//! let slept = world.block_on(&world.machine("broker"), Duration::from_hours(2), async {
+//!     let started_at = now();
+//!     spawn(TaskPriority::Foreground, sleep(Duration::from_hours(1))).await;
+//!     now() - started_at
+//! });
+//! assert!(slept.is_ok_and(|slept| slept >= Duration::from_hours(1)));
+//! ```
 
 mod blocking;
 mod descriptors;

@@ -5,7 +5,7 @@
 //! shard that happens. The lock is therefore taken per buffer, not per request. A connection reuses its buffer where it
 //! can, and requests that fit its base buffer need no reservation at all.
 //!
-//! The budget is split by [`RequestClass`], so that one kind of traffic cannot block another. Each class has two pools.
+//! The budget is split by `RequestClass`, so that one kind of traffic cannot block another. Each class has two pools.
 //! Any request can use the general one, for as long as its client takes to send it. The other one is only for requests
 //! that have arrived in the socket's buffer, as far as the connection can tell. A client that stalls nevertheless is
 //! closed within about two seconds if others wait for that pool.

@@ -8,7 +8,7 @@
 //! A response carries either references or batches for a partition, never both (R9), and R12 decides which. Only slices
 //! of the current leader epoch are sent as references, because they are certain to be in the leader's log and the
 //! follower can identify them by their epoch. Records of older epochs use direct replication, unless
-//! the follower is a new replica (see [`super::fill`]).
+//! the follower is a new replica (see [`super::fill_plan`]).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

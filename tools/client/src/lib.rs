@@ -11,6 +11,19 @@
 //! - [`metrics`] collects the metrics of Sakia's brokers through their Kafka listeners. [`Scraper`] uses HTTP instead.
 //!
 //! Every [`ClientError`] is one line that can be shown to the user.
+//!
+//! # Example
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use sakia_client::{Bootstrap, ClusterClient};
+//!
+//! let bootstrap = Bootstrap { addresses: vec!["localhost:9092".parse()?], ..Bootstrap::default() };
+//! let mut cluster = ClusterClient::connect(&bootstrap, Duration::from_secs(30))?;
+//! println!("{} partitions", cluster.partitions(&["orders".to_owned()])?.len());
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod address;
 mod admin;

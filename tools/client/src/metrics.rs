@@ -88,7 +88,7 @@ impl MetricsSource {
     /// Connects and returns a page that contains at least the families whose names begin with one of `name_prefixes`.
     ///
     /// # Errors
-    /// Fails like [`Client::describe_metrics`] or [`Scraper::scrape`](crate::Scraper::scrape).
+    /// Fails like [`describe_metrics`] or [`Scraper::scrape`](crate::Scraper::scrape).
     pub fn read(&self, connector: &Connector, name_prefixes: &[&str]) -> Result<String, ClientError> {
         match self {
             Self::Broker(address) => {
@@ -136,7 +136,7 @@ fn page_of(response: &DescribeMetricsResponse) -> String {
 }
 
 /// Reads the metrics of all brokers of the cluster concurrently. `name_prefixes` selects families as in
-/// [`Client::describe_metrics`].
+/// [`describe_metrics`].
 ///
 /// # Errors
 /// Fails only if the DescribeCluster request on `client` fails.

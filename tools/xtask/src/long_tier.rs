@@ -15,7 +15,7 @@ use std::time::{Instant, SystemTime};
 use clap::ValueEnum;
 
 use crate::steps::{Counts, Step, Steps, target_dir};
-use crate::{clippy, fuzz, integration, mutations, perf, rust_tests};
+use crate::{clippy, fuzz, integration, mutations, perf, rust_tests, rustdoc};
 
 /// The number of random scenarios in the `seeds` part.
 const SEEDS: u64 = 1000;
@@ -78,6 +78,7 @@ impl Part {
         match self {
             Self::Lint => {
                 clippy(steps);
+                rustdoc(steps);
                 run_linter(steps, "cargo-deny", &["--workspace", "check", "licenses", "sources"]);
                 run_linter(steps, "actionlint", &[]);
                 run_linter(steps, "cfn-lint", &["tools/packages/aws/buckets.yaml"]);

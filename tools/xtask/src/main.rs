@@ -176,3 +176,9 @@ fn perf(steps: &mut Steps, args: &[impl AsRef<OsStr>]) {
 fn clippy(steps: &mut Steps) {
     steps.run("clippy", cargo(["clippy", "--workspace", "--all-targets", "--quiet", "--", "-Dwarnings"]));
 }
+
+/// Builds the documentation, including that of private items, so that a broken link in any comment is found.
+fn rustdoc(steps: &mut Steps) {
+    let doc = cargo(["doc", "--workspace", "--no-deps", "--document-private-items", "--keep-going", "--quiet"]);
+    steps.run("rustdoc", doc.env("RUSTDOCFLAGS", "-Dwarnings"));
+}

@@ -93,6 +93,7 @@ pub(crate) fn full_length(steps: &mut Steps) {
         let tests = tests.env("SAKIA_SIM_ALL", 1).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES);
         steps.tests(name, tests.test_timeout(LONG_TEST_TIMEOUT));
     }
+    steps.tests("examples in the documentation", cargo_test().arg("--doc"));
 }
 
 /// Runs every simulator test except the random scenarios, with all of its seeds and cases.

@@ -72,7 +72,7 @@ pub async fn describe_configs(
     DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
 }
 
-/// Like [`describe_configs`], but passes the results to `accept` in the order of the response, one for each resource.
+/// Like `describe_configs`, but passes the results to `accept` in the order of the response, one for each resource.
 pub async fn describe_each_resource(
     body: &DescribeConfigsRequest,
     config: &BrokerConfig,

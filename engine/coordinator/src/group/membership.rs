@@ -1,6 +1,6 @@
 //! A group, which consists of committed offsets and a membership.
 //!
-//! The offsets do not depend on the protocol that the members use. They ask [`Membership`] only who may
+//! The offsets do not depend on the protocol that the members use. They ask `Membership` only who may
 //! commit and fetch, and which offsets are still in use.
 
 use std::collections::BTreeSet;

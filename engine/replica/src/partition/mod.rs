@@ -378,7 +378,7 @@ impl Partition {
 
     /// Appends a batch to the log and schedules it for upload. `now_ms` is the wall clock time.
     ///
-    /// The producer must not receive the result before [`LocalReplica::notify_when_acknowledged`] allows it.
+    /// The producer must not receive the result before `LocalReplica::notify_when_acknowledged` allows it.
     ///
     /// # Errors
     /// Fails if this replica is not the leader, cannot satisfy `acks` or has no space for the batch, or if the log

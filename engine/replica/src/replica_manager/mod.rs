@@ -5,12 +5,12 @@
 //!
 //! | type | responsibility |
 //! | --- | --- |
-//! | [`PartitionRegistry`] | The open partitions, and the listeners that follow them |
-//! | [`LogManager`] | Opens, deletes and checkpoints logs, and chooses their log directories |
-//! | [`FailureReporter`] | Reports offline and lost replicas to the controller |
-//! | [`PartitionMover`] | Moves partitions between shards and between log directories |
-//! | [`Maintenance`], [`LogCleaner`] | Deadlines, retention and compaction |
-//! | [`ShardGauges`] | The gauges that describe partitions |
+//! | `PartitionRegistry` | The open partitions, and the listeners that follow them |
+//! | `LogManager` | Opens, deletes and checkpoints logs, and chooses their log directories |
+//! | `FailureReporter` | Reports offline and lost replicas to the controller |
+//! | `PartitionMover` | Moves partitions between shards and between log directories |
+//! | `Maintenance`, `LogCleaner` | Deadlines, retention and compaction |
+//! | `ShardGauges` | The gauges that describe partitions |
 //!
 //! A shard owns all of this state. Nothing here is locked, and no `RefCell` borrow is held across an `.await`.
 

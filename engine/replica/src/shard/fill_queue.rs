@@ -18,7 +18,7 @@ pub struct FillId {
 /// The new replicas for which a shard's leaders have records to upload.
 #[derive(Default)]
 pub struct FillQueue {
-    /// Has at most one entry per [`ReplicaFill`].
+    /// Has at most one entry per `ReplicaFill`.
     pub scheduled: OutgoingQueue<FillId>,
     /// No fill object is uploaded before this time, because an upload has failed. It applies to the whole shard, so
     /// that thousands of replicas do not each wait for a timeout of their own.

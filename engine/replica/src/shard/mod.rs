@@ -1,6 +1,6 @@
 //! The state that belongs to a whole shard, or to the broker, rather than to one partition.
 //!
-//! Every partition holds its shard's [`ShardContext`]. Nothing here knows a partition: work for higher layers is queued
+//! Every partition holds its shard's `ShardContext`. Nothing here knows a partition: work for higher layers is queued
 //! by partition key.
 //!
 //! | concern | modules |

@@ -14,7 +14,7 @@
 //! | `sequencer` | leader's shard | starts each request once, and after its predecessor (R35) |
 //! | `download` | leader's combiner | downloads relayed slices |
 //!
-//! This module does not interpret requests. `engine/broker/src/api/relay/` splits them by leader and merges the responses.
+//! This module does not interpret requests. The broker's `api::relay` splits them by leader and merges the responses.
 //! [`sakia_metadata::relay`] chooses the relays.
 
 mod connection;

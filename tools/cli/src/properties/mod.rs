@@ -1,8 +1,8 @@
 //! Collects the configuration of a process from a file, the environment and the command line, and checks it.
 //!
-//! Later sources take precedence: the file, the [`environment`], then `--override`. The placeholders of Kafka's config
-//! [`providers`] are resolved in the result. `rotation` reads the files behind them again while a node runs.
-//! With `--single-node`, the defaults of [`single_node`] apply to the keys that no source has set.
+//! Later sources take precedence: the file, the `environment`, then `--override`. The placeholders of Kafka's config
+//! `providers` are resolved in the result. `rotation` reads the files behind them again while a node runs.
+//! With `--single-node`, the defaults of `single_node` apply to the keys that no source has set.
 
 mod environment;
 mod providers;

@@ -28,7 +28,7 @@ impl SecretWatcher {
         Ok(Self { file: args.read_file()?, args: args.clone(), values: Properties::new() })
     }
 
-    /// Returns the config with which the node starts, like [`ServerConfigArgs::check`].
+    /// Returns the config with which the node starts, like `ServerConfigArgs::check`.
     ///
     /// # Errors
     /// Fails if an override is not `key=value` or the environment cannot be applied, for example because a variable

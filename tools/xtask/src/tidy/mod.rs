@@ -1,6 +1,7 @@
 //! Checks rules about the repository that the compiler does not enforce. Each violation is reported as one line.
 
 mod crates;
+mod doc_paths;
 mod impl_blocks;
 mod modules;
 mod sources;
@@ -15,6 +16,7 @@ const SOURCE_DIRS: &[&str] = &["protocol", "metrics", "remote", "engine", "tools
 
 pub(crate) fn violations() -> Vec<String> {
     let mut violations = crates::violations();
+    violations.extend(doc_paths::violations());
     let mut files = Vec::new();
     for dir in SOURCE_DIRS {
         if let Err(error) = find_sources(&root().join(dir), &mut files) {

@@ -7,7 +7,7 @@
 //! # Invariants
 //! - A member is given a partition only while no other member has it assigned or pending revocation.
 //! - Member epoch <= assignment epoch <= group epoch.
-//! - Every change of persistent state adds its record to the [`GroupUpdate`] in which it happens.
+//! - Every change of persistent state adds its record to the `GroupUpdate` in which it happens.
 
 pub mod assignor;
 mod classic_members;

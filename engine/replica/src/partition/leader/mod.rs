@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //! - The leader's generation is that of its replica. The role ends before another generation begins.
-//! - Every high watermark that [`LeaderState`] returns is passed to [`LocalReplica::advance_high_watermark`].
+//! - Every high watermark that [`LeaderState`] returns is passed to `LocalReplica::advance_high_watermark`.
 //! - The leader holds no reference to its shard, so it can move to another one.
 
 mod isr;

@@ -71,7 +71,7 @@ pub enum QueueSpace {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskBacklog {
     None,
-    /// The caller must read the records and pass them to [`Leader::try_enqueue`](crate::partition::Leader::try_enqueue).
+    /// The caller must read the records and pass them to `Leader::try_enqueue`.
     Pending,
 }
 
@@ -180,7 +180,8 @@ impl LeaderWal {
         let uploaded_offset = epoch.uploaded_offset();
         match (record.wal_ack, config.wal_ack) {
             (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset },
-            // A switch waits for the end of a takeover. Until then, the absent replica would count towards the minimum ISR.
+            // A switch waits for the end of a takeover. Until then, the absent replica would count towards the minimum
+            // ISR.
             (WalAck::Object, WalAck::Replica) if record.is_led_by_new_replica() => AckRule::Objects { uploaded_offset },
             (WalAck::Replica, _) if !epoch.is_open() => AckRule::Replicas,
             _ => AckRule::Both { uploaded_offset },
