@@ -9,7 +9,6 @@ const REMOVED_KEYS: &[(&str, &[&str])] = &[
             "remote.wal.price.gets.1000",
             "remote.wal.price.puts.1000",
             "remote.wal.price.read.gib",
-            "remote.wal.price.source",
             "remote.wal.price.storage.gib.month",
             "remote.wal.price.written.gib",
         ],
@@ -20,10 +19,14 @@ const REMOVED_KEYS: &[(&str, &[&str])] = &[
             "remote.log.price.gets.1000",
             "remote.log.price.puts.1000",
             "remote.log.price.read.gib",
-            "remote.log.price.source",
             "remote.log.price.storage.gib.month",
             "remote.log.price.written.gib",
         ],
+    ),
+    (
+        "Delete it. Reports name the price list, and say whether `remote.wal.price.overrides` or \
+         `remote.log.price.overrides` changes it.",
+        &["remote.log.price.source", "remote.wal.price.source"],
     ),
 ];
 

@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
 use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::{Limits, samples};
@@ -219,7 +220,7 @@ impl Health {
             }
         }
         let mut topics: Vec<_> = image.topics_by_name().filter(|topic| is_visible(&topic.name)).collect();
-        topics.sort_by_key(|topic| topic.name.starts_with("__"));
+        topics.sort_by_key(|topic| is_internal(&topic.name));
         for topic in topics.into_iter().filter(|topic| affects_health(&topic.name)) {
             let min_isr = min_insync_replicas(image, topic);
             for (index, partition) in (0..).zip(&topic.partitions) {

@@ -162,7 +162,7 @@ mod tests {
     fn kafkas_providers_are_built_in() {
         let rack = |value| resolved("broker.rack", value).unwrap();
         assert_eq!(rack("${env:ZONE}-${env::ZONE}/${other:ZONE}${ZONE}"), "az1-az1/${other:ZONE}${ZONE}");
-        assert_eq!(rack("${file:DIR/Cargo.toml:default-run}"), "\"sakia\"");
+        assert_eq!(rack("${file:DIR/Cargo.toml:name}"), "\"sakia-cli\"");
         assert!(rack("${dir:DIR:Cargo.toml}").starts_with("[package]"));
     }
 

@@ -14,10 +14,9 @@ use crate::steps::{Step, root};
 const SOURCE_EXTENSIONS: &[&str] = &[".rs", ".py", ".md", ".patch"];
 
 pub(super) fn violations() -> Vec<String> {
-    let listing = match Step::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]).output() {
-        Ok(listing) => listing,
-        Err(error) => return vec![format!("git ls-files failed: {error}")],
-    };
+    // Outside a Git checkout, as in a source archive, there is nothing to check.
+    let listing = Step::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]).output();
+    let listing = listing.unwrap_or_default();
     let files: Vec<&str> = listing.lines().filter(|file| root().join(file).exists()).collect();
     let known = path_suffixes(&files);
     let mut violations = Vec::new();

@@ -221,7 +221,7 @@ impl Leader {
     /// Updates the view of which brokers may join the ISR or act as read replicas.
     pub(crate) fn on_live_brokers_changed(&mut self, replica: &LocalReplica, live: &BTreeMap<BrokerId, BrokerEpoch>) {
         self.read_replicas.retain(|broker| live.contains_key(&broker));
-        self.wal.has_read_replicas = !self.read_replicas.is_empty();
+        self.wal.serves_read_replicas = !self.read_replicas.is_empty();
         self.wal.direct_replication.retain_live(|broker| live.contains_key(broker));
         let followers: Vec<BrokerId> = self.state.followers().iter().map(|follower| follower.broker).collect();
         for broker in followers {

@@ -97,7 +97,7 @@ impl Leader {
             FetchOutcome::NotAReplica if context.metadata.is_read_replica(params.broker, params.broker_epoch) => {
                 read_replica::leader::check_not_compacted(&fetch, log, self.epoch()).map_err(Rejection::Invalid)?;
                 self.read_replicas.on_fetch(&checked, &params.session, self.state.written_offset(), now);
-                self.wal.has_read_replicas = true;
+                self.wal.serves_read_replicas = true;
             }
             FetchOutcome::NotAReplica => return Err(Rejection::Error(ErrorCode::UnknownTopicOrPartition)),
         }

@@ -43,7 +43,7 @@ pub struct LeaderWal {
     /// The time until which nothing is uploaded, because the bucket would throttle a producer.
     bypass_until: Option<Duration>,
     /// Whether any read replica follows the partition, and therefore needs every record in the bucket.
-    pub(super) has_read_replicas: bool,
+    pub(super) serves_read_replicas: bool,
     /// Present while the bucket acknowledges writes, or the ack mode is being switched.
     epoch: Option<WalEpochProgress>,
     pub(super) fills: ReplicaFills,
@@ -62,7 +62,7 @@ impl LeaderWal {
             upload: should_upload(replica, epoch, record.replicas.len()).then(|| begin_uploads(replica)),
             is_upload_scheduled: false,
             bypass_until: None,
-            has_read_replicas: false,
+            serves_read_replicas: false,
             epoch,
             fills,
             direct_replication: DirectReplication::default(),

@@ -83,7 +83,7 @@ impl LeaderWal {
 
     /// Object acknowledgement and read replicas need every record in the bucket.
     fn needs_bucket(&self, replica: &LocalReplica) -> bool {
-        replica.config().wal_ack == WalAck::Object || self.epoch.is_some() || self.has_read_replicas
+        replica.config().wal_ack == WalAck::Object || self.epoch.is_some() || self.serves_read_replicas
     }
 
     /// Returns whether the leader may choose the path.

@@ -12,7 +12,6 @@ use sakia_admin::format::quantity;
 use sakia_client::{
     Client, ClientError, ClusterClient, Isolation, PartitionOffsets, TopicPartition, check, partition_name,
 };
-use sakia_config::internal_topics::is_internal;
 use sakia_protocol::batch::{DECOMPRESSED_BYTES_MAX, for_each_record, scan};
 use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
@@ -172,10 +171,9 @@ pub(super) fn observe(connection: &ConnectionArgs, duration: Duration) -> Result
 
 fn assignments(metadata: &MetadataResponse) -> BTreeMap<TopicPartition, PartitionSample> {
     let mut partitions = BTreeMap::new();
-    for topic in
-        metadata.topics.iter().filter(|topic| !topic.is_internal && !topic.name.as_deref().is_some_and(is_internal))
-    {
-        let Some(name) = &topic.name else { continue };
+    for topic in &metadata.topics {
+        // Other products have internal topics of their own, and do not mark all of them.
+        let Some(name) = topic.name.as_ref().filter(|name| !name.starts_with("__")) else { continue };
         for partition in &topic.partitions {
             let index = partition.partition_index;
             let replicas = partition.replica_nodes.clone();
