@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::rust_tests::{LONG_TEST_TIMEOUT, optimized_simulator};
-use crate::steps::{Step, Steps, root, target_dir};
+use crate::steps::{Step, Steps, root, target_dir, working_tree_files};
 
 const PATCH_DIR: &str = "engine/simulator/mutations";
 
@@ -54,8 +54,7 @@ fn copy_working_tree(destination: &Path) -> io::Result<()> {
     if destination.exists() {
         fs::remove_dir_all(destination)?;
     }
-    let files = Step::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]).output()?;
-    for file in files.lines().filter(|file| root().join(file).is_file()) {
+    for file in &working_tree_files()? {
         let copy = destination.join(file);
         fs::create_dir_all(copy.parent().expect("the file is below the destination"))?;
         let original = root().join(file);

@@ -23,6 +23,12 @@ pub(crate) fn root() -> PathBuf {
     xtask.ancestors().nth(2).expect("xtask is two directories below the root").to_owned()
 }
 
+/// Returns the files of the working tree that Git does not ignore, relative to [`root`].
+pub(crate) fn working_tree_files() -> io::Result<Vec<String>> {
+    let listing = Step::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]).output()?;
+    Ok(listing.lines().filter(|file| root().join(file).is_file()).map(str::to_owned).collect())
+}
+
 pub(crate) fn target_dir() -> PathBuf {
     root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }

@@ -8,16 +8,14 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use super::SOURCE_DIRS;
-use crate::steps::{Step, root};
+use crate::steps::{root, working_tree_files};
 
 /// The extensions that make a name in backticks a file of the repository.
 const SOURCE_EXTENSIONS: &[&str] = &[".rs", ".py", ".md", ".patch"];
 
 pub(super) fn violations() -> Vec<String> {
     // Outside a Git checkout, as in a source archive, there is nothing to check.
-    let listing = Step::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]).output();
-    let listing = listing.unwrap_or_default();
-    let files: Vec<&str> = listing.lines().filter(|file| root().join(file).exists()).collect();
+    let files = working_tree_files().unwrap_or_default();
     let known = path_suffixes(&files);
     let mut violations = Vec::new();
     for page in files.iter().filter(|file| file.ends_with(".md")) {
@@ -34,7 +32,7 @@ pub(super) fn violations() -> Vec<String> {
 }
 
 /// Returns every file and directory, with each number of leading directories removed.
-fn path_suffixes(files: &[&str]) -> BTreeSet<String> {
+fn path_suffixes(files: &[String]) -> BTreeSet<String> {
     let mut suffixes = BTreeSet::new();
     for file in files {
         let parts: Vec<&str> = file.split('/').collect();
@@ -75,7 +73,7 @@ mod tests {
 
     #[test]
     fn only_whole_components_of_a_path_may_be_omitted() {
-        let known = path_suffixes(&["engine/log/src/tail/mod.rs"]);
+        let known = path_suffixes(&["engine/log/src/tail/mod.rs".to_owned()]);
         assert!(["engine/log", "tail/mod.rs", "log/src/tail"].iter().all(|path| known.contains(*path)));
         assert!(["engine/src", "src/tail", "ail/mod.rs", "log/tail/mod.rs"].iter().all(|path| !known.contains(*path)));
     }
