@@ -14,8 +14,12 @@ use crate::steps::{root, working_tree_files};
 const SOURCE_EXTENSIONS: &[&str] = &[".rs", ".py", ".md", ".patch"];
 
 pub(super) fn violations() -> Vec<String> {
-    // Outside a Git checkout, as in a source archive, there is nothing to check.
-    let files = working_tree_files().unwrap_or_default();
+    let files = match working_tree_files() {
+        Ok(files) => files,
+        // A source archive has no list of its files.
+        Err(_) if !root().join(".git").exists() => return Vec::new(),
+        Err(error) => return vec![format!("failed to list the files of the repository: {error}")],
+    };
     let known = path_suffixes(&files);
     let mut violations = Vec::new();
     for page in files.iter().filter(|file| file.ends_with(".md")) {
