@@ -148,7 +148,7 @@ impl Leader {
             FetchPlan::Empty { .. }
                 if fetch.wants == FetchPreference::References
                     && fetch.fetch_offset >= self.state.written_offset()
-                    && self.wal.is_uploading() =>
+                    && self.wal.uses_bucket() =>
             {
                 self.wal.direct_replication.on_caught_up(params.broker);
             }
@@ -196,7 +196,7 @@ impl Leader {
         let read_at = deadlines.fold(now + UNSETTLED_READ_INTERVAL, Duration::min);
         // The shards learn of a new object one after the other, and the first wakes the fetch. A read queues behind the
         // notification on this shard, so that one response has all slices and the follower sends one GET (R26).
-        let awaits_upload = sent_end < log_end_offset && self.wal.is_uploading();
+        let awaits_upload = sent_end < log_end_offset && self.wal.uses_bucket();
         if awaits_upload && context.config.shards > 1 {
             NextRead::NextAttemptBy(read_at)
         } else {

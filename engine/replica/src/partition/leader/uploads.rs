@@ -63,8 +63,9 @@ impl Leader {
     /// clear `is_scheduled` with `LeaderWal::update_fill`. Returns `None` if nothing may be uploaded now. A later fetch
     /// then schedules the fill again.
     pub fn next_fill_read(&mut self, replica: &LocalReplica, id: FillId) -> Option<FillRead> {
-        let throttle = self.throttle(replica, id.follower, clock());
-        self.wal.next_fill_read(replica, id, throttle)
+        let now = clock();
+        let throttle = self.throttle(replica, id.follower, now);
+        self.wal.next_fill_read(replica, id, throttle, now)
     }
 
     /// Returns the ranges to upload as one fill object, or `None` if the replica no longer needs them. The batches must

@@ -77,7 +77,7 @@ impl LeaderWal {
     }
 
     /// Returns whether the partition is uploaded, and has not fallen back to direct replication.
-    pub(super) fn is_uploading(&self) -> bool {
+    pub(super) fn uses_bucket(&self) -> bool {
         self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback())
     }
 

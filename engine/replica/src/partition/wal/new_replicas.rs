@@ -15,9 +15,9 @@ use sakia_replication::limits::FILL_OBJECT_BYTES;
 use sakia_replication::{FetchPlan, FillStart, LeaderState, ReplicaFetch, ReplicaFill, ResponseBudget};
 
 use super::LeaderWal;
+use crate::partition::LocalReplica;
 use crate::partition::remote_reader::RemoteLog;
 use crate::partition::throttle::SendThrottle;
-use crate::partition::{LocalReplica, clock};
 use crate::shard::fill_queue::FillId;
 
 /// Returns whether `broker` has a new replica: one that a reassignment adds or that has lost its log, and that has not
@@ -105,8 +105,8 @@ impl LeaderWal {
         replica: &LocalReplica,
         id: FillId,
         throttle: SendThrottle,
+        now: Duration,
     ) -> Option<FillRead> {
-        let now = clock();
         let may_upload = !replica.context.fills.is_suspended(now) && throttle.leader_delay(replica, now).is_none();
         let fill = self.fill(replica, id)?;
         let from = if may_upload { fill.next_upload(replica.log.written_offset()) } else { None };

@@ -114,7 +114,7 @@ impl LeaderWal {
 
     /// Returns the path that new records take.
     pub(in crate::partition) fn replication_path(&self, replica: &LocalReplica) -> ReplicationPath {
-        if self.is_uploading() { self.chosen_path(replica) } else { ReplicationPath::Direct }
+        if self.uses_bucket() { self.chosen_path(replica) } else { ReplicationPath::Direct }
     }
 
     /// Enqueues the records that are in memory and have not been enqueued yet. Called for each scheduled partition.
