@@ -45,7 +45,6 @@ mod registry;
 mod series;
 mod summary;
 mod text;
-mod totals;
 mod window;
 
 pub use declare::{Declaration, Series, Summary};

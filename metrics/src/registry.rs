@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::label::{OTHER, truncate_label};
@@ -173,20 +172,11 @@ fn key(values: &[&str]) -> LabelValues {
 pub(crate) struct Family<S> {
     pub(crate) description: Description,
     series: Mutex<BTreeMap<LabelValues, S>>,
-    /// The number of counters and histograms that were removed or retired. It changes only while `series` is locked.
-    pub(crate) removals: AtomicU64,
-    /// The sum of the last values of removed counters. It changes only while `series` is locked.
-    pub(crate) removed_total: AtomicU64,
 }
 
 impl<S: Clone> Family<S> {
     fn new(description: Description) -> Arc<Self> {
-        Arc::new(Self {
-            description,
-            series: Mutex::default(),
-            removals: AtomicU64::new(0),
-            removed_total: AtomicU64::new(0),
-        })
+        Arc::new(Self { description, series: Mutex::default() })
     }
 
     /// Returns the series for `values`, creating it if necessary. At the series limit, returns the overflow series
@@ -250,7 +240,6 @@ impl<S: Clone> Family<S> {
             return false;
         }
         series.remove(&key);
-        self.removals.fetch_add(1, Ordering::Relaxed);
         merge(series.entry(other).or_insert_with(new));
         true
     }
@@ -274,15 +263,10 @@ impl Counters {
         self.0.get_or_create(values, Counter::new)
     }
 
-    /// Removes the series for `values`, for example when a topic is deleted. Its total then appears only in
-    /// [`Registry::totals`]. Remaining handles still work but are not exported.
+    /// Removes the series for `values`, for example when a topic is deleted. Remaining handles still work but are not
+    /// exported.
     pub fn remove(&self, values: &[&str]) {
-        let key = key(values);
-        let mut series = self.0.lock();
-        if let Some(counter) = series.remove(&key) {
-            self.0.removed_total.fetch_add(counter.value(), Ordering::Relaxed);
-            self.0.removals.fetch_add(1, Ordering::Relaxed);
-        }
+        self.0.lock().remove(&key(values));
     }
 
     /// Removes the series for `values` and adds its total to the [`OTHER`] series, so that the sum over the family does
@@ -492,7 +476,7 @@ impl Registry {
         Scrape::new(families, format)
     }
 
-    pub(crate) fn family(&self, name: &str) -> Option<AnyFamily> {
+    fn family(&self, name: &str) -> Option<AnyFamily> {
         self.0.families.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 

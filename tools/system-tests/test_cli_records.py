@@ -18,6 +18,8 @@ from support.environment import binary, child_environment
 from support.kafka_broker import KafkaBroker
 from support.protocol import batches
 from support.protocol.client import Connection
+from support.schema_registry import USER_INFO, SchemaRegistry
+from support.security import CertificateAuthority
 from support.wait import wait_for
 
 TIMEOUT = 90
@@ -100,6 +102,27 @@ def test_records_are_written_read_and_deleted(sakia):
     assert sakia.json("group delete smoke --yes") == {"deleted": ["smoke"]}
     assert [row for row in sakia.json("topic list") if row["topic"].startswith("__")] == []
     assert "__consumer_offsets" in sakia.run("topic list --internal").stdout
+
+
+def test_records_are_decoded_with_the_schemas_of_a_registry(sakia, sandbox):
+    ca = CertificateAuthority(sandbox.path / "registry-tls")
+    # The second value has an unknown schema, and the third overflows the stack of the decoder.
+    values = ["\0\0\0\0\x01\x54", "\0\0\0\0\x03", "\0\0\0\0\x02", "plain", "\0\0\0\0\x01\x02"]
+    sakia.run("topic create encoded -p 1")
+    sakia.run("topic produce encoded --input json", lines(json.dumps({"value": value}) for value in values))
+    with SchemaRegistry(ca, {}) as registry:
+        for name, kind in [("Order", "int"), ("Endless", "Endless")]:
+            schema = {"type": "record", "name": name, "fields": [{"name": "id", "type": kind}]}
+            registry.register(name, json.dumps(schema))
+        keys = {"url": registry.url, "basic.auth.user.info": USER_INFO, "ssl.truststore.location": ca.certificate}
+        options = " ".join(f"-X schema.registry.{key}={value}" for key, value in keys.items())
+        result = sakia.run(f"topic consume encoded --raw {options}")
+        records = sakia.records(f"encoded {options}")
+    assert result.stdout == lines(['{"id":42}', *values[1:4], '{"id":1}'])
+    [warning] = result.stderr.splitlines()
+    assert "offset 1 of encoded-0: the registry has no schema with the ID 3" in warning
+    assert [record["value"] for record in records] == values
+    assert [record.get("value_json") for record in records] == [{"id": 42}, None, None, None, {"id": 1}]
 
 
 @pytest.mark.full

@@ -1,7 +1,10 @@
 """What all pages of the console share: navigation, escaping, keyboard use, refreshing, logins and probes."""
 
+import base64
 import contextlib
 import json
+import re
+import signal
 import socket
 import ssl
 import urllib.parse
@@ -10,11 +13,11 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
 
-from support.cluster import BROKERS, CONTROLLER, ServerCluster
-from support.console import PAGE_BYTES_MAX, ConsoleBrowser, ConsoleClient, crawl, routes
+from support.cluster import BROKERS, CONTROLLER, ServerCluster, run_binary
+from support.console import PAGE_BYTES_MAX, ConsoleBrowser, ConsoleClient, HttpClient, crawl, routes
 from support.identity_provider import AUDIENCE, IdentityProvider
 from support.secure_listeners import OAUTH_MODULE
-from support.security import SecuredCluster
+from support.security import CertificateAuthority, SecuredCluster
 from support.wait import wait_for
 
 MARKUP = '<img src="http://127.0.0.1:9/x" onerror="alert(1)">\u202e'
@@ -49,8 +52,7 @@ def shared_browser(module_sandbox, cluster):
 
 
 @pytest.fixture
-def browser(shared_browser, cluster):
-    shared_browser.use(cluster)
+def browser(shared_browser):
     shared_browser.resize(1280)
     return shared_browser
 
@@ -59,13 +61,6 @@ def test_links_lead_to_every_route_and_client_text_is_escaped(browser):
     pages = crawl(browser.visit)
     assert paths_of(pages) == routes()
     assert any("&lt;img src=" in page and "\\u202E" in page for page in pages.values())
-
-
-@pytest.mark.full
-def test_controller_shows_the_data_of_brokers(cluster):
-    pages = crawl(ConsoleClient(cluster, CONTROLLER).page)
-    assert paths_of(pages) == routes()
-    assert [link for link, page in pages.items() if "Data from broker" in page or "Controller 3" not in page] == []
 
 
 @pytest.mark.full
@@ -96,11 +91,12 @@ def test_hostile_parameters_neither_fail_nor_inflate_a_page(cluster):
 @pytest.mark.full
 def test_stalled_clients_do_not_block_probes_or_pages(cluster):
     requests = [b"", b"GET / HT", b"POST /login HTTP/1.1\r\nContent-Length: 9\r\n\r\n", b"GET /none HTTP/1.1\r\n\r\n"]
-    with contextlib.ExitStack() as stalled:
-        for request in requests * 80:
-            stalled.enter_context(socket.create_connection(("127.0.0.1", cluster.http_port(1)))).sendall(request)
-        paths = ("/health", "/ready", "/metrics", "/topics")
-        assert [ConsoleClient(cluster).get(path).status for path in paths] == [200] * 4
+    servers = {cluster.http_port(1): ("/health", "/ready", "/metrics"), cluster.console_port: ("/health", "/topics")}
+    for port, paths in servers.items():
+        with contextlib.ExitStack() as stalled:
+            for request in requests * 80:
+                stalled.enter_context(socket.create_connection(("127.0.0.1", port))).sendall(request)
+            assert {HttpClient(port).get(path).status for path in paths} == {200}
 
 
 @pytest.mark.full
@@ -161,35 +157,67 @@ def test_refresh_updates_the_page_unless_it_is_in_use_or_paused(browser, cluster
 
 
 @pytest.mark.full
-def test_pages_name_a_broker_that_hangs_or_was_killed(browser, cluster):
+def test_pages_name_the_first_bootstrap_broker_if_it_hangs_or_was_killed(browser, cluster):
     links = list(crawl(ConsoleClient(cluster).page))
-    with cluster.paused(2):
+    with cluster.paused(1):
         browser.visit("/topics")
-        assert "Data from broker 2 is missing" in browser.text(".notice")
-    cluster.kill(2)
+        assert "Data from broker 1 is missing" in browser.text(".notice")
+    cluster.kill(1)
     for link in links:
-        # A group has no page while its coordinator is down, and broker 2 may be that coordinator.
+        # A group has no page while its coordinator is down, and broker 1 may be that coordinator.
         if not link.startswith("/group?"):
             browser.visit(link)
-    wait_for("broker 2 to be fenced", lambda: "missing: fenced" in browser.visit("/"), 60)
+    wait_for("broker 1 to be fenced", lambda: "missing: fenced" in browser.visit("/"), 60)
     browser.screenshots("killed-broker")
     for link in links:
         browser.visit(link)
         browser.assert_accessible()
-    cluster.restart(2)
-    wait_for("broker 2 to return", lambda: "Data from broker" not in browser.visit("/topics"), 60)
+    cluster.restart(1)
+    wait_for("broker 1 to return", lambda: "Data from broker" not in browser.visit("/topics"), 60)
 
 
 @pytest.mark.full
 def test_probes_respond_without_a_controller(sandbox):
-    cluster = ServerCluster(sandbox, {"http.auth.token": "secret", "http.console.enable": "false"})
-    broker, controller = ConsoleClient(cluster), ConsoleClient(cluster, CONTROLLER)
+    cluster = ServerCluster(sandbox, {"http.auth.token": "secret"})
+    broker, controller = HttpClient(cluster.http_port(1)), HttpClient(cluster.http_port(CONTROLLER))
     cluster.start(1)
     wait_for("the broker to wait", lambda: "registering" in broker.get("/ready").text, 60, OSError)
     assert [broker.get(path).status for path in ("/health", "/ready", "/metrics")] == [200, 503, 401]
     assert broker.request("GET", "/", headers={"Authorization": "Bearer secret"}).status == 404
     cluster.start(CONTROLLER)
     wait_for("readiness", lambda: broker.get("/ready").status == controller.get("/ready").status == 200, 60, OSError)
+
+
+@pytest.mark.full
+def test_console_starts_before_the_brokers_and_requires_its_token(sandbox):
+    cluster = ServerCluster(sandbox)
+    cluster.start_console({"console.auth.token": "secret", "console.records": "none"})
+    client = ConsoleClient(cluster)
+    bearer = {"Authorization": "Bearer secret"}
+    basic = {"Authorization": f"Basic {base64.b64encode(b'anyone:secret').decode()}"}
+    assert [client.get(path).status for path in ("/health", "/topics")] == [200, 401]
+    response = client.request("GET", "/topics", headers=bearer)
+    assert response.status == 503 and "Waiting for metadata" in response.text
+
+    cluster.start_all().create_topic("payroll", 1)
+    wait_for("the topic", lambda: "payroll" in client.request("GET", "/topics", headers=basic).text, 30)
+    paths = ("/records?topic=payroll", "/metrics", "/ready")
+    assert [client.request("GET", path, headers=bearer).status for path in paths] == [404] * 3
+    assert cluster.console.stop(signal.SIGTERM) == 0
+
+    cluster.start_console({"console.allowed.hosts": "console.example.com"})
+    hosts = ("console.example.com", "attacker.example.com")
+    assert [client.request("GET", "/topics", headers={"Host": host}).status for host in hosts] == [200, 421]
+
+
+@pytest.mark.full
+def test_console_does_not_offer_its_certificate_to_anonymous_visitors(sandbox):
+    ca = CertificateAuthority(sandbox.path / "tls")
+    stores = {"ssl.keystore.location": ca.pem_keystore("console"), "ssl.truststore.location": ca.certificate}
+    path = sandbox.write_properties("console", stores | {"security.protocol": "SSL", "ssl.keystore.type": "PEM"})
+    options = ["--listen", f"0.0.0.0:{sandbox.reserve_ports()}", "--command-config", path, "-b", "127.0.0.1:1"]
+    result = run_binary("sakia", "console", *options, timeout=30)
+    assert result.returncode != 0 and "console.auth.token" in result.stderr
 
 
 def set_password(admin, user, password):
@@ -201,41 +229,42 @@ def set_password(admin, user, password):
 @pytest.mark.full
 def test_login_is_required_and_acls_apply(sandbox):
     cluster = SecuredCluster(sandbox, {"offsets.topic.num.partitions": 2, "broker.session.timeout.ms": 30_000})
-    cluster.config |= {"http.ssl.client.auth": "requested", "http.ssl.truststore.location": cluster.ca.certificate}
     cluster.start_all().create_topic("payroll", 1)
     populate(cluster.client_config("admin"))
     admin, tls = cluster.admin_client(), ssl.create_default_context(cafile=cluster.ca.certificate)
-    token = {"Authorization": f"Bearer {cluster.passwords['http token']}"}
-    for node in (*BROKERS, CONTROLLER):
-        responses = [ConsoleClient(cluster, node, tls).request("GET", path, headers=token) for path in routes()]
-        assert {(response.status, response.headers["Location"][:6]) for response in responses} == {(303, "/login")}
+    client_auth = {"console.ssl.client.auth": "requested", "console.ssl.truststore.location": cluster.ca.certificate}
+    cluster.start_console(client_auth | {"console.auth.token": "secret"})
+
+    # Neither the token nor the certificate of a super user replaces a login.
+    with_certificate = ssl.create_default_context(cafile=cluster.ca.certificate)
+    with_certificate.load_cert_chain(cluster.ca.directory / "node.crt", cluster.ca.directory / "node.key")
+    visitor = ConsoleClient(cluster, with_certificate)
+    responses = [visitor.request("GET", path, headers={"Authorization": "Bearer secret"}) for path in routes()]
+    assert {(response.status, response.headers["Location"][:6]) for response in responses} == {(303, "/login")}
 
     client = ConsoleClient(cluster, tls=tls)
     cookie = client.log_in("admin", cluster.passwords["admin"]).headers["Set-Cookie"]
     assert cookie.startswith("__Host-") and all(flag in cookie for flag in ("HttpOnly", "SameSite", "Secure"))
     links = list(crawl(client.page))
-    assert paths_of(links) == routes() and client.get("/metrics").status == 401
+    assert paths_of(links) == routes()
 
-    # A user without ACLs learns no name from any page, and has that identity with a certificate too.
+    # A user without ACLs learns no name from any page, although the console's own user may describe everything.
     client.log_in("alice", cluster.passwords["alice"])
-    with_certificate = ssl.create_default_context(cafile=cluster.ca.certificate)
-    with_certificate.load_cert_chain(cluster.ca.pem_keystore("carol"))
-    for user in (client, ConsoleClient(cluster, tls=with_certificate)):
-        for link in links:
-            response = user.get(link)
-            assert response.status in (200, 403), link
-            assert response.status == 403 or not any(name in response.text for name in ("payroll", "onerror")), link
+    for link in links:
+        response = client.get(link)
+        assert response.status in (200, 403), link
+        assert response.status == 403 or not any(name in response.text for name in ("payroll", "onerror")), link
 
-    cluster.stop_node(2)
-    cluster.start(2, {"http.ssl.client.auth": "none"})
-    cluster.wait_until_ready()
+    # Chromium would wait for its user to choose a certificate.
+    assert cluster.console.stop() == 0
+    cluster.start_console()
     set_password(admin, "bob", "first")
     cluster.admin("acl", "create", "--principal", "bob", "--operation", "describe", "--topic", "payroll")
-    other = ConsoleClient(cluster, 2, tls)
+    other = ConsoleClient(cluster, tls)
     wait_for("bob to exist", lambda: other.log_in("bob", "first").status == 303, 4)
     wait_for("the ACL", lambda: other.get("/topic", name="payroll").status == 200, 30)
 
-    browser = ConsoleBrowser(sandbox, cluster, 2, "https")
+    browser = ConsoleBrowser(sandbox, cluster, "https")
     browser.visit("/topic", name="payroll")
     assert browser.location().startswith("/login?next=")
     browser.fill(username="bob", password="wrong")
@@ -256,12 +285,13 @@ def test_login_is_required_and_acls_apply(sandbox):
 
 
 @pytest.mark.full
-def test_controller_of_a_secure_dev_cluster_reaches_the_brokers(sandbox):
+def test_console_of_a_secure_dev_cluster_samples_the_brokers(sandbox):
     cluster = sandbox.dev_cluster(args=["--secure"])
     files = cluster.data_dir / "secure"
-    client = ConsoleClient(cluster, CONTROLLER, ssl.create_default_context(cafile=files / "ca.pem"))
+    client = ConsoleClient(cluster, ssl.create_default_context(cafile=files / "ca.pem"))
     assert client.log_in("admin", (files / "admin.password").read_text().strip()).status == 303
     wait_for("data from both brokers", lambda: "Data from broker" not in client.page("/brokers"), 30)
+    wait_for("a chart", lambda: re.search(r'data-values="[^"]*B/s', client.page("/")), 60)
 
 
 @pytest.mark.full
@@ -280,7 +310,7 @@ def test_oauth_token_gives_a_session_until_it_expires(sandbox):
         cluster.start(node, oauth)
     cluster.wait_until_ready()
     client = ConsoleClient(cluster, tls=ssl.create_default_context(cafile=cluster.ca.certificate))
-    assert "OAuth access token" in client.page("/login")
+    wait_for("the field for a token", lambda: "OAuth access token" in client.page("/login"), 30)
     forged = provider.token("admin").rsplit(".", 1)[0] + "." + provider.token("dave").rsplit(".", 1)[1]
     assert client.request("POST", "/login", {"token": forged}).status == 403
     assert client.request("POST", "/login", {"token": provider.token("dave", lifetime=8)}).status == 303

@@ -13,7 +13,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from support.console import ConsoleBrowser
 from support.environment import binary
 from support.security import SecuredCluster
-from support.wait import eventually
+from support.wait import eventually, wait_for
 
 pytestmark = pytest.mark.full
 
@@ -137,7 +137,13 @@ def test_all_groups_are_sorted_by_lag_in_records_or_in_time(cluster, browser):
     browser.click("Lag")
     assert [row[0] for row in browser.rows()[:3]] == [SHOWN, "mixed", "stopped"]
     browser.click("mixed")
-    assert browser.texts(".tile .value")[:2] == browser.texts(".chart dd") == ["101", "1 d"]
+    assert browser.texts(".tile .value")[:2] == ["101", "1 d"]
+
+    def is_sampled():
+        browser.visit("/group", id="mixed")
+        return browser.texts(".chart dd") == ["101", "1 d"]
+
+    wait_for("a sample of the lag", is_sampled, TIMEOUT)
     inspect(browser, "group-lag")
 
     log_in(browser, cluster, "alice")
@@ -214,7 +220,7 @@ def test_command_of_an_acl_deletes_only_that_acl(cluster, browser):
             browser.visit("/acls")
             inspect(browser, "acls")
         paste(cluster, command, "--yes")
-    wait_for_rows(browser, "/acls", ["User:alice"] * 4)
+    wait_for_rows(browser, "/acls", ["User:alice"] * 4 + ["User:console"] * 3, sort="principal")
 
 
 def test_users_are_listed_without_secrets_and_their_commands_work(cluster, browser):

@@ -9,9 +9,9 @@ import pytest
 from confluent_kafka import Producer
 
 from support.cluster import BROKERS, CONTROLLER
-from support.console import ConsoleBrowser, ConsoleClient
+from support.console import ConsoleBrowser, ConsoleClient, crawl
 from support.security import SecuredCluster
-from support.wait import wait_for
+from support.wait import eventually, wait_for
 
 RECORD_BYTES = 10_000
 FACTORS = {"B": 1, "kB": 1e3, "MB": 1e6, "": 1, "k": 1e3}
@@ -43,16 +43,24 @@ def integral(rates):
     return sum(float(match[1].replace(",", "")) * FACTORS[match[2]] for match in matches) * INTERVAL
 
 
+def wait_until_idle(browser):
+    def is_idle():
+        browser.visit("/")
+        return line(browser, "Throughput")[-2:] == ["0 B/s"] * 2
+
+    wait_for("two intervals without traffic", is_idle, 90)
+
+
 def start(sandbox):
     cluster = sandbox.dev_cluster({"offsets.topic.num.partitions": 2})
     cluster.create_topic("orders", 2)
     return cluster
 
 
-def test_controller_shows_the_health_and_the_metrics_of_the_brokers(sandbox):
+def test_pages_show_the_health_and_the_metrics_of_the_brokers(sandbox):
     cluster = start(sandbox)
     produce(cluster, 2)
-    client = ConsoleClient(cluster, CONTROLLER)
+    client = ConsoleClient(cluster)
     wait_for("the bill", lambda: "Too little traffic" in client.page("/"), 30)
     assert "Needs attention" not in client.page("/")
     wait_for("a healthy cluster", lambda: ">Healthy<" in client.page("/"), 30)
@@ -67,19 +75,11 @@ def test_controller_shows_the_health_and_the_metrics_of_the_brokers(sandbox):
 def test_charts_and_tables_match_a_known_load(sandbox):
     cluster = start(sandbox)
     cluster.create_topic("direct", 2, {"remote.wal.storage.enable": "false"})
-    browser = ConsoleBrowser(sandbox, cluster, CONTROLLER)
-
-    def wait_until_idle():
-        def is_idle():
-            browser.visit("/")
-            return line(browser, "Throughput")[-2:] == ["0 B/s"] * 2
-
-        wait_for("two intervals without traffic", is_idle, 90)
-
-    wait_until_idle()
+    browser = ConsoleBrowser(sandbox, cluster)
+    wait_until_idle(browser)
     records = 2_000
     produce(cluster, records, pause=0.01)
-    wait_until_idle()
+    wait_until_idle(browser)
     assert integral(line(browser, "Throughput")) == pytest.approx(records * RECORD_BYTES, rel=0.02)
     assert integral(line(browser, "Records")) == pytest.approx(records, rel=0.02)
     assert line(browser, "Throughput")[0] == "", "the time before the start is a gap, not zero"
@@ -165,6 +165,34 @@ def test_failures_change_the_verdict_and_are_explained(sandbox):
     wait_for_text("/", "#health", "Healthy")
     cluster.kill(CONTROLLER)
     wait_for_text("/", "#health", "No controller is active")
+
+
+@pytest.mark.full
+def test_console_and_its_history_outlast_all_brokers(sandbox):
+    cluster = start(sandbox)
+    browser, client = ConsoleBrowser(sandbox, cluster), ConsoleClient(cluster)
+    wait_until_idle(browser)
+    records = 500
+    produce(cluster, records)
+    wait_until_idle(browser)
+    links = list(crawl(client.page))
+
+    for node in BROKERS:
+        cluster.kill(node)
+    assert [link for link in links if client.get(link).status not in (200, 503)] == []
+    browser.visit("/topics")
+    assert "orders" in browser.text() and browser.texts(".notice")
+    browser.screenshots("all-brokers-killed")
+
+    def assert_recovered():
+        browser.visit("/topics")
+        assert browser.texts(".notice") == []
+
+    for node in BROKERS:
+        cluster.restart(node)
+    eventually(assert_recovered, 90)
+    wait_until_idle(browser)
+    assert integral(line(browser, "Throughput")) == pytest.approx(records * RECORD_BYTES, rel=0.05)
 
 
 @pytest.mark.full

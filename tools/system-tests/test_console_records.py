@@ -9,16 +9,17 @@ import subprocess
 
 import pytest
 from confluent_kafka import Producer
-from test_console_topics import HOSTILE, SHOWN, START_MS, TIMEOUT, append, create, inspect, table_rows
 
 from support import serializers
 from support.cluster import EmbeddedBucketCluster
 from support.console import ConsoleBrowser, ConsoleClient
 from support.downloads import python_with
+from support.process import MIB, ProcessMonitor
 from support.protocol import batches
 from support.schema_registry import USER_INFO, SchemaRegistry
 from support.security import CertificateAuthority, SecuredCluster
 from support.wait import eventually, wait_for
+from test_console_topics import HOSTILE, SHOWN, START_MS, TIMEOUT, append, create, inspect, table_rows
 
 pytestmark = pytest.mark.full
 
@@ -69,12 +70,14 @@ def registry(ca):
 @pytest.fixture(scope="module")
 def registry_config(ca, registry):
     keys = {"url": registry.url, "basic.auth.user.info": USER_INFO, "ssl.truststore.location": ca.certificate}
-    return {f"http.console.schema.registry.{key}": value for key, value in keys.items()}
+    return {f"schema.registry.{key}": value for key, value in keys.items()}
 
 
 @pytest.fixture(scope="module")
 def cluster(module_sandbox, registry_config):
-    return EmbeddedBucketCluster(module_sandbox, registry_config).start_all()
+    cluster = EmbeddedBucketCluster(module_sandbox).start_all()
+    cluster.start_console(registry_config)
+    return cluster
 
 
 @pytest.fixture(scope="module")
@@ -208,6 +211,12 @@ def test_hostile_schemas_and_records_are_shown_as_text(registry, cluster, client
     assert len(browser.rows()) == 1 and browser.evaluate("document.querySelector('[name=q]').value") == HOSTILE
     inspect(browser, "records-hostile-search")
 
+    # Only the decoder's process has paid for those schemas, and the next record is decoded again.
+    assert ProcessMonitor(cluster.console.pid).peak_resident_bytes() < 256 * MIB
+    append(cluster, "hostile", batch_of(framed(avro("harmless", "int"), b"\x54")))
+    assert "Avro schema" in browser.visit("/records", topic="hostile", offset=len(values))
+    assert [row[4] for row in browser.rows()] == ["42"]
+
     create(cluster, "ids")
     append(cluster, "ids", batch_of(*[framed({"id": 5000 + number}, b"") for number in range(25)]))
     registry.requests.clear()
@@ -230,7 +239,8 @@ def test_raw_bytes_are_shown_while_the_registry_hangs(registry, cluster, client)
 
 
 def test_search_and_live_tail_obey_acls(sandbox, registry, registry_config):
-    cluster = SecuredCluster(sandbox, registry_config).start_all()
+    cluster = SecuredCluster(sandbox).start_all()
+    cluster.start_console(registry_config)
     for topic, operation in [("readable", "read"), ("described", "describe")]:
         cluster.create_topic(topic, 1)
         producer = Producer(cluster.client_config("admin"))

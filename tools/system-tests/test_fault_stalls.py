@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from support.console import ConsoleClient
+from support.console import HttpClient
 from support.three_zones import NamespacedCluster, ThreeZoneCluster, wait_for_writes
 from support.volumes import Volume
 from support.wait import wait_for
@@ -43,7 +43,7 @@ def assert_failover(cluster, fault, gauge, topic_config=None):
         assert cluster.has_isr(["load", "probe"], OTHERS)
         assert cluster.metric(gauge, [VICTIM]) > 0
         if gauge == "sakia_broker_stalled":
-            assert ConsoleClient(cluster, VICTIM).get("/ready").status == 503
+            assert HttpClient(cluster.http_port(VICTIM)).get("/ready").status == 503
 
     cluster.wait_until_in_sync(["load", "probe"])
     wait_for(f"{gauge} to be reset", lambda: cluster.metric(gauge, cluster.brokers) == 0, 30)

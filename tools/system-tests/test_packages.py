@@ -17,7 +17,7 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
 from support import containers
-from support.chart import CHART, NAMESPACE, Release, helm
+from support.chart import CHART, NAMESPACE, Pod, Release, helm
 from support.cluster import aws_variables, http_get, run_binary
 from support.containers import PACKAGES, Container, ContainerHost, is_healthy, output_of, podman, set_up_podman
 from support.environment import REPOSITORY, binary, require_program
@@ -92,8 +92,9 @@ def test_packaged_configurations_are_valid():
         assert json.loads(result.stdout)["problems"] == [], file
 
 
-def test_compose_file_publishes_only_loopback_ports():
-    services = yaml.safe_load(COMPOSE_FILE.read_text())["services"].values()
+@pytest.mark.parametrize("file", ["compose.yaml", "compose.single-node.yaml"])
+def test_compose_file_publishes_only_loopback_ports(file):
+    services = yaml.safe_load((PACKAGES / "docker" / file).read_text())["services"].values()
     assert {port.split(":")[0] for service in services for port in service.get("ports", [])} == {"127.0.0.1"}
 
 
@@ -221,7 +222,7 @@ def test_compose_services_form_a_cluster_that_replicates_through_the_bucket(sand
     config, override = sandbox.path / "containers.conf", sandbox.path / "override.yaml"
     profile = f'containers.seccomp_profile = "{containers.SECCOMP_PROFILE}"'
     config.write_text(Path(os.environ["CONTAINERS_CONF"]).read_text() + profile)
-    names = ["bucket", "sakia-1", "sakia-2", "sakia-3"]
+    names = ["bucket", "sakia-1", "sakia-2", "sakia-3", "console"]
     overrides = [f"\n  {name}: {{security_opt: !override [no-new-privileges]}}" for name in names]
     override.write_text("services:" + "".join(overrides))
     socket = f"unix://{sandbox.enter(tempfile.TemporaryDirectory())}/podman"
@@ -229,7 +230,8 @@ def test_compose_services_form_a_cluster_that_replicates_through_the_bucket(sand
     eventually(lambda: podman("--url", socket, "version"), START_TIMEOUT)
     compose = ["docker-compose", "--host", socket, "-f", unpacked / "packages/docker/compose.yaml", "-f", override]
     everything = json.loads(output_of(*compose, "--profile", "monitoring", "config", "--format", "json"))["services"]
-    mounts = [mount for service in everything.values() for mount in service["volumes"] if mount["type"] == "bind"]
+    volumes = [volume for service in everything.values() for volume in service.get("volumes", [])]
+    mounts = [volume for volume in volumes if volume["type"] == "bind"]
     assert mounts and all(Path(mount["source"]).exists() for mount in mounts)
 
     up = sandbox.spawn("compose", [*compose, "up", "--wait"])
@@ -241,7 +243,7 @@ def test_compose_services_form_a_cluster_that_replicates_through_the_bucket(sand
 
     wait_for("all services to be healthy", is_up, START_TIMEOUT)
     assert up.wait(0) == 0, up.log()
-    bucket, *nodes = [Container(sandbox, f"sakia-{name}-1") for name in names]
+    bucket, *nodes, _ = [Container(sandbox, f"sakia-{name}-1") for name in names]
     assert all(metric(node, 'sakia_io_driver{driver="io_uring"}') == 1 for node in nodes)
     assert racks(nodes[0]) == {1: "az1", 2: "az2", 3: "az3"}
     produce(nodes[0])
@@ -254,7 +256,8 @@ def test_compose_services_form_a_cluster_that_replicates_through_the_bucket(sand
         advertised = sorted((broker["host"], broker["port"]) for broker in client.metadata([])["brokers"])
     assert advertised == [("127.0.0.1", port) for port in (9092, 9192, 9292)]
     assert output_of(unpacked / "sakia", "topic", "consume", "orders", "--num", 100, "-b", "127.0.0.1:9092") == RECORDS
-    assert "orders" in http_get(9844, "/topics")
+    wait_for("the console to list the topic", lambda: "orders" in http_get(9644, "/topics"), START_TIMEOUT)
+    assert all("sakia_build_info" in http_get(port, "/metrics") for port in (9645, 9745, 9845))
     [job] = yaml.safe_load((PACKAGES / "docker" / "prometheus.yaml").read_text())["scrape_configs"]
     for target in job["static_configs"][0]["targets"]:
         assert metric(bucket, "sakia_build_info", f"http://{target}") == 1
@@ -280,6 +283,9 @@ def test_chart_passes_helm_lint(artifact, arguments):
         ({"zones": [{**ZONES[0], "walUrl": "s3://a"}], "wal": {"url": "s3://b"}}, "not both"),
         ({"config": {"node.id": 1}}, "node.id"),
         ({"broker": {}}, "broker"),
+        ({"console": {"config": {"console.listen": "0.0.0.0:80"}}}, "console.listen"),
+        ({"listeners": {"client": "SASL_SSL"}}, "its own sasl.* keys"),
+        ({"listeners": {"client": "SSL"}, "console": {"config": {"ssl.keystore.location": "/a"}}}, "auth.token"),
     ],
 )
 def test_chart_rejects_invalid_values(values, message):
@@ -320,8 +326,42 @@ def test_chart_budgets_and_monitors_cover_all_zones(sandbox):
     output_of("promtool", "check", "rules", sandbox.path / "rules.json")
 
 
+class ConsolePod(Pod):
+    """The pod of the console's Deployment, under the name of its Service."""
+
+    def __init__(self, release):
+        self.release = release
+        self.name = "sakia-console"
+        self.host_name = f"{self.name}.{NAMESPACE}.svc.cluster.local"
+        template = release.get("Deployment", self.name)["spec"]["template"]
+        assert release.get("Service", self.name)["spec"]["selector"].items() <= template["metadata"]["labels"].items()
+        self.spec = template["spec"]
+        [self.container] = self.spec["containers"]
+
+    def variables(self):
+        return {}
+
+
+@pytest.mark.full
+def test_chart_console_is_optional_and_lacks_the_privileges_of_the_nodes():
+    assert Release(values={"console": {"enabled": False}, "listeners": {"client": "SASL_SSL"}}).all("Deployment") == []
+    console = ConsolePod(Release("--values", SECURE_VALUES, values={"seccomp": {"localhostProfile": "sakia.json"}}))
+    assert console.container["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    assert "serviceAccountName" not in console.spec
+    assert [one["secret"]["secretName"] for one in console.spec["volumes"] if "secret" in one] == ["sakia-console"]
+
+
+def start_console(host, release, prober):
+    """Starts the console's pod, waits for its probes, and returns its URL."""
+    pod = ConsolePod(release)
+    host.play(pod)
+    for probe in ("livenessProbe", "readinessProbe"):
+        wait_until_succeeds(prober, "curl", "-fsk", pod.probe_url(probe))
+    return pod.probe_url("readinessProbe").removesuffix("/health")
+
+
 def start_release(host, release):
-    """Starts buckets and all pods, waits for their probes, and returns the containers by the names of the pods."""
+    """Starts buckets and all nodes, waits for their probes, and returns the containers by the names of the pods."""
     prober, *_ = [host.start(f"bucket-{zone['number']}", "sakia", *BUCKET_COMMAND) for zone in ZONES]
     running = {pod.name: host.play(pod) for pod in release.pods}
     for pod in release.pods:
@@ -352,8 +392,8 @@ def test_chart_forms_a_rack_aware_cluster_that_survives_a_restart(host):
     assert racks(first) == {int(pod.name.rsplit("-", 1)[1]): pod.zone() for pod in brokers}
     produce(first)
     wait_for_replication_through_the_bucket([running[pod.name] for pod in brokers])
-    service_name = f"Host: sakia.{NAMESPACE}.svc.cluster.local:9644"
-    assert "orders" in first.output_of("curl", "-fs", "-H", service_name, "http://127.0.0.1:9644/topics")
+    topics = ["curl", "-fs", f"{start_console(host, release, first)}/topics"]
+    wait_for("the console to list the topic", lambda: "orders" in first.run(*topics).stdout, START_TIMEOUT)
 
     assert last.stop() == 0
     assert not first.succeeds("sakia", "cluster", "health")
@@ -388,6 +428,7 @@ def test_chart_with_the_secure_example_needs_credentials(sandbox, host):
     ca = CertificateAuthority(sandbox.path / "ca")
     names = [f"DNS:*.sakia-{role}.{NAMESPACE}.svc.cluster.local" for role in ("brokers", "controllers")]
     key, certificate = ca.issue("sakia", hosts=",".join(names))
+    console_key, console_certificate = ca.issue("console", hosts=f"DNS:sakia-console.{NAMESPACE}.svc.cluster.local")
     client = (
         "security.protocol=SASL_SSL\nssl.ca.location=/etc/sakia/secrets/sakia-tls/ca.crt\n"
         "sasl.mechanism=SCRAM-SHA-512\nsasl.username=admin\nsasl.password=admin-secret\n"
@@ -397,6 +438,8 @@ def test_chart_with_the_secure_example_needs_credentials(sandbox, host):
         | {"ca.crt": ca.certificate.read_text()},
         "sakia-admin": {"password": "admin-secret", "client.properties": client},
         "sakia-http": {"token": "http-secret"},
+        "sakia-console": {"tls.key": console_key.read_text(), "tls.crt": console_certificate.read_text()}
+        | {"ca.crt": ca.certificate.read_text(), "password": "console-secret"},
     }
     values = {"brokers": {"config": {"shards": 1}}}
     release = Release("--values", SECURE_VALUES, values=values, secrets=secrets)
@@ -411,6 +454,11 @@ def test_chart_with_the_secure_example_needs_credentials(sandbox, host):
     token = ["-H", "Authorization: Bearer http-secret"]
     assert metric(broker, "sakia_build_info", "https://127.0.0.1:9644", *token) == 1
     broker.output_of(*image_health_check())
+
+    assert "console" in broker.output_of("sakia", "user", "list", *options)
+    url = start_console(host, release, broker)
+    page = broker.output_of("curl", "-sL", "--cacert", "/etc/sakia/secrets/sakia-tls/ca.crt", f"{url}/topics")
+    assert "password" in page and "orders" not in page
 
 
 def install_on_control_plane(sandbox):
@@ -508,10 +556,11 @@ def test_debian_package_runs_under_systemd_and_never_deletes_data(sandbox, artif
         wait_until_succeeds(machine, "curl", "-fs", "http://127.0.0.1:9644/ready")
 
     install()
-    assert unit("ActiveState") == "inactive"
-    verified = machine.run("systemd-analyze", "verify", "sakia.service", "sakia-controller.service")
+    assert unit("ActiveState") == "inactive" and unit("UnitFileState", "sakia-console") == "disabled"
+    units = ["sakia.service", "sakia-controller.service", "sakia-console.service"]
+    verified = machine.run("systemd-analyze", "verify", *units)
     assert verified.returncode == 0 and "sakia" not in verified.stderr, verified.stderr
-    machine.output_of("systemd-analyze", "security", "--threshold=20", "sakia.service")
+    machine.output_of("systemd-analyze", "security", "--threshold=20", *units)
     machine.output_of("sh", "-c", "echo shard.cpus=0 >> /etc/sakia/server.properties")
     start("sakia")
     pid = unit("MainPID")
@@ -523,6 +572,11 @@ def test_debian_package_runs_under_systemd_and_never_deletes_data(sandbox, artif
     log = machine.output_of("journalctl", "--unit", "sakia")
     assert "INFO" in log and "not permitted" not in log
 
+    machine.output_of("systemctl", "enable", "--now", "sakia-console")
+    topics = ["curl", "-fs", "http://127.0.0.1:8080/topics"]
+    wait_for("the console to list the topic", lambda: "orders" in machine.run(*topics).stdout, START_TIMEOUT)
+    assert machine.output_of("ls", f"/proc/{unit('MainPID', 'sakia-console')}/root/etc/sakia") == "console.properties\n"
+
     # dpkg treats the installation of the same version as an upgrade.
     assert "systemctl restart sakia" in install()
     assert unit("MainPID") == pid and "shard.cpus=0" in machine.output_of("cat", "/etc/sakia/server.properties")
@@ -530,7 +584,8 @@ def test_debian_package_runs_under_systemd_and_never_deletes_data(sandbox, artif
     wait_for("a restart after the crash", lambda: unit("NRestarts") == "1", START_TIMEOUT)
 
     machine.output_of("dpkg", "--purge", "sakia")
-    assert unit("MainPID") == "0" and not machine.succeeds("test", "-e", "/etc/sakia")
+    assert unit("MainPID") == unit("MainPID", "sakia-console") == "0"
+    assert not machine.succeeds("test", "-e", "/etc/sakia")
     install()
     start("sakia")
     assert_has_records(machine)

@@ -217,29 +217,22 @@ def test_mutated_requests_do_not_affect_other_clients(broker):
 
 
 @pytest.mark.full
-def test_mutated_requests_of_the_console_do_not_affect_other_clients(broker):
+def test_mutated_requests_of_private_apis_do_not_affect_other_clients(broker):
     """These APIs are not advertised, so the other tests do not reach them."""
 
     def frame(key, schema, **values):
         api = Api(key, "private", 0, schema, "error:i16")
         return encode_frame(api, 0, encode(api.request, values, 0, True))
 
-    def in_envelope(request):
-        principal = b"\0\0\x05User\x02a\0\0"
-        return frame(20025, "data:bytes user:bytes host:bytes", data=request[4:], user=principal, host=bytes(4))
-
     topics = [{"name": broker.topic, "partitions": [0, 1]}]
     private = [
-        frame(20023, "prefixes:[str]? length:i32 step:i32", prefixes=["broker:"], length=60_000, step=5000),
+        frame(20023, "prefixes:[str]?", prefixes=["sakia_"]),
         frame(20024, "topics:[name:str partitions:[i32]?]? direct:bool limit:i32", topics=topics, limit=9),
     ]
-    apis = {"Fetch": 12, "ListOffsets": 7, "OffsetFetch": 8, "DescribeGroups": 5, "DescribeConfigs": 4}
-    public = [encode_request(name, at, **populated_request(broker, name, at)) for name, at in apis.items()]
     rng = random.Random(broker.seed)
     with broker.process.memory_growth_below(32):
-        for valid in private + [in_envelope(request) for request in private + public]:
-            response = send_once(broker, "a valid request", valid)
-            assert response is not CLOSED and (valid in private or response.endswith(bytes(3))), valid
+        for valid in private:
+            assert send_once(broker, "a valid request", valid) is not CLOSED, valid
             for _ in range(10 * MUTANTS_PER_VERSION):
                 with broker.connect() as peer:
                     peer.send(mutate(rng, valid))

@@ -1,7 +1,6 @@
 """Random secrets are passed through every input and must not appear in any output (docs/SECURITY.md)."""
 
 import base64
-import functools
 import re
 import socket
 import ssl
@@ -177,16 +176,8 @@ def log_in(cluster, admin):
     return outputs
 
 
-def controller_page(console, link):
-    """Returns a page of the controller, which cannot log in to the brokers, and says so if a page needs them."""
-    response = console.get(link)
-    if response.status != 200:
-        assert response.status == 503 and "has no credentials for the inter-broker listener" in response.text, link
-    return response.text
-
-
 def describe(cluster, admin):
-    """Returns everything that the nodes report about themselves."""
+    """Returns everything that the nodes and the console report."""
     outputs = {"users": str(cluster.admin("user", "list"))}
     for node in BROKERS:
         resource = ConfigResource("broker", str(node))
@@ -194,16 +185,12 @@ def describe(cluster, admin):
         assert entries[JAAS].is_sensitive and entries[JAAS].value is None
         outputs[f"configs of {node}"] = str([(entry, *entry.synonyms.values()) for entry in entries.values()])
         outputs[f"sakia config of {node}"] = str(cluster.admin("config", "describe", "--broker", node, "--all"))
-    tls, passwords = ssl.create_default_context(cafile=cluster.ca.certificate), cluster.passwords
-    for node in (*BROKERS, CONTROLLER):
-        outputs[f"metrics of {node}"] = cluster.scrape(node)
-        console = ConsoleClient(cluster, node, tls)
-        outputs[f"failed login at {node}"] = console.log_in("first", passwords["wrong"]).text
-        assert console.log_in("first", passwords["first"]).status == 303
-        passwords[f"session at {node}"] = console.cookie.split("=")[1]
-        load = console.page if node in BROKERS else functools.partial(controller_page, console)
-        outputs |= {f"{link} of {node}": page for link, page in crawl(load).items()}
-    return outputs
+    outputs |= {f"metrics of {node}": cluster.scrape(node) for node in (*BROKERS, CONTROLLER)}
+    console = ConsoleClient(cluster, ssl.create_default_context(cafile=cluster.ca.certificate))
+    outputs["failed login"] = console.log_in("first", cluster.passwords["wrong"]).text
+    assert console.log_in("first", cluster.passwords["first"]).status == 303
+    cluster.passwords["session"] = console.cookie.split("=")[1]
+    return outputs | crawl(console.page)
 
 
 @pytest.mark.full

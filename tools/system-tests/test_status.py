@@ -6,7 +6,7 @@ import pytest
 
 from support import s3_faults
 from support.cluster import BROKERS, ServerCluster, run_binary
-from support.console import ConsoleClient
+from support.console import ConsoleClient, HttpClient
 from support.protocol import batches, errors
 from support.proxied_cluster import ProxiedCluster
 from support.proxy import Rule
@@ -27,7 +27,7 @@ def test_brokers_are_ready_only_once_an_object_ack_topic_can_be_created(sandbox)
             return client.create_topic("ledger", [list(BROKERS)], {"remote.wal.ack": "object"})[0]
 
     def readiness():
-        return [ConsoleClient(cluster, node).get("/ready").status for node in BROKERS]
+        return [HttpClient(cluster.http_port(node)).get("/ready").status for node in BROKERS]
 
     with cluster.proxy.injecting(Rule(s3_faults.error(503, "SlowDown"), key="/probe/[0-9a-f]{16}")):
         cluster.start_all()

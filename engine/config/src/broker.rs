@@ -101,16 +101,6 @@ pub struct TransactionConfig {
     pub add_partitions_backoff_max: Duration,
 }
 
-#[derive(Clone, Debug, Default)]
-pub struct ConsoleConfig {
-    /// `http.console.enable`.
-    pub enabled: bool,
-    /// `http.console.records.enable`.
-    pub records_enabled: bool,
-    /// `http.console.anonymous.records.enable`.
-    pub anonymous_records_enabled: bool,
-}
-
 /// The configuration of a broker or controller process.
 ///
 /// An instance never changes. The one that the process starts with holds no dynamic values, so read the keys that can be
@@ -145,7 +135,6 @@ pub struct BrokerConfig {
     pub metadata_log_dir: PathBuf,
     /// The host and port of the HTTP listener, or `None` if it is disabled.
     pub http_address: Option<(String, u16)>,
-    pub console: ConsoleConfig,
     /// `http.allowed.hosts`.
     pub http_allowed_hosts: Vec<String>,
     /// `metrics.partitions.enable`.
@@ -298,7 +287,6 @@ impl BrokerConfig {
             log_dirs: Vec::new(),
             metadata_log_dir: PathBuf::new(),
             http_address: None,
-            console: ConsoleConfig::default(),
             http_allowed_hosts: Vec::new(),
             partition_metrics_enabled: false,
             host,

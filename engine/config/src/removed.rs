@@ -2,6 +2,19 @@
 
 /// Each replacement, with the keys that it replaces.
 const REMOVED_KEYS: &[(&str, &[&str])] = &[
+    ("Nodes no longer serve the console. Delete the key, and run `sakia console`.", &["http.console.enable"]),
+    (
+        "It was replaced by `console.records` in the client properties of `sakia console`.",
+        &["http.console.anonymous.records.enable", "http.console.records.enable"],
+    ),
+    (
+        "Set it without the prefix `http.console.` in the client properties of `sakia console`.",
+        &[
+            "http.console.schema.registry.basic.auth.user.info",
+            "http.console.schema.registry.ssl.truststore.location",
+            "http.console.schema.registry.url",
+        ],
+    ),
     (
         "It was replaced by `remote.wal.price.overrides`, with a value such as `puts.1000:0.005,read.gib:0`.",
         &[

@@ -72,8 +72,8 @@ pub use linux::selection::{
     DriverKind, FALLBACK_WARNING, driver_in_use, fallback_cause, probe_io_uring, probe_io_uring_calls, select_driver,
 };
 pub use linux::{
-    disable_direct_io, disable_huge_pages, limit_free_memory, raise_open_files_limit, release_free_memory,
-    set_thread_cpus, start_dirty_page_monitor,
+    disable_direct_io, disable_huge_pages, limit_free_memory, limit_process_memory, raise_open_files_limit,
+    release_free_memory, set_thread_cpus, start_dirty_page_monitor,
 };
 pub use log_rate_limiter::LogRateLimiter;
 pub use mailbox::{Closed, Receiver, Sender, TrySendError, mailbox};

@@ -1,5 +1,4 @@
-//! The identity that a node sends with a request that it forwards, in an Envelope (KIP-590), a ConsoleEnvelope or
-//! a Relay request.
+//! The identity that a node sends with a request that it forwards, in an Envelope (KIP-590) or a Relay request.
 //!
 //! The principal has Kafka's default encoding:
 //!

@@ -4,7 +4,7 @@
 //! into requests, passes them to a request handler and sends the responses in request order. Its receive buffers count
 //! against the [`request_memory`] budget, and decoded requests and responses against the [`handler_memory`] budget.
 //! Responses that were read from tiered storage are paced by the [`remote_read_throttle`]. [`peer`] is the client that
-//! sends requests to other brokers and controllers, and [`http`] the one for identity providers and schema registries.
+//! sends requests to other brokers and controllers, and [`http`] has a small server and a blocking client.
 //!
 //! Both sides use a [`transport`], which is plaintext or [`tls`]. [`node_security`] holds their credentials, which
 //! [`rotating`] makes replaceable while the process runs.

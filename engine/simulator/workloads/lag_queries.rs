@@ -1,13 +1,12 @@
 //! A client that asks for the lag of arbitrary offsets during a random scenario, as the console does.
 //!
-//! Its requests read logs while they are truncated, cleaned, tiered and moved, and make brokers sample their groups.
+//! Its requests read logs while they are truncated, cleaned, tiered and moved.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::Random;
 use sakia_io::sleep;
-use sakia_protocol::messages::describe_group_lag::DescribeGroupLagRequest;
 use sakia_protocol::messages::describe_lag::{DescribeLagRequest, LagOffset};
 
 use crate::checkers::history::{History, TopicPartition};
@@ -51,6 +50,5 @@ async fn query(kafka: &KafkaClient, (topic, index): &TopicPartition, random: &mu
         let has_caught_up = (0..=*offset).contains(&lag.high_watermark);
         assert!(!has_caught_up || lag.lag_ms == 0, "offset {offset} of {topic}-{index} has no lag: {lag:?}");
     }
-    leader.call(&DescribeGroupLagRequest { group_id: None, topic: None }, 0, REQUEST_TIMEOUT).await?;
     Ok(())
 }

@@ -104,7 +104,7 @@ pub(crate) struct Cluster {
     pub(crate) brokers: Vec<Broker>,
     pub(crate) controller: BrokerAddress,
     connector: Connector,
-    /// The bucket and the controller.
+    /// The bucket, the controller and the console.
     services: Vec<Process>,
     bucket_dir: Option<TempDir>,
     dir: TempDir,
@@ -181,7 +181,22 @@ impl Cluster {
         let mut command = sakia_command(options, &["bucket", "--port", &port_text, profile])?;
         command.arg("--data").arg(data);
         self.services.push(Process::start(&command, cpus, self.dir().join("bucket.log"))?);
-        wait_until("the bucket listens", || {
+        self.wait_for_listener("the bucket listens", port)
+    }
+
+    /// Starts the console of a plaintext cluster, and returns its URL without a path.
+    pub(crate) fn start_console(&mut self, options: &Options) -> Result<String, BenchError> {
+        let [port] = free_ports::<1>()?;
+        let address = format!("127.0.0.1:{port}");
+        let broker = self.brokers[0].address.to_string();
+        let command = sakia_command(options, &["console", "--listen", &address, "--bootstrap-server", &broker])?;
+        self.services.push(Process::start(&command, &CpuSets::detect()?.all, self.dir().join("console.log"))?);
+        self.wait_for_listener("the console listens", port)?;
+        Ok(format!("http://{address}"))
+    }
+
+    fn wait_for_listener(&mut self, condition: &str, port: u16) -> Result<(), BenchError> {
+        wait_until(condition, || {
             self.check_running()?;
             Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok())
         })

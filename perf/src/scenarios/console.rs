@@ -1,8 +1,9 @@
 //! The `console` scenario: measures the pages of a cluster with 20,000 partitions, and their effect on a producer.
 //!
 //! Half of the partitions belong to ten large topics, and the others to one topic each. One group has offsets in all of
-//! them, and a thousand further groups and quotas fill the other lists. Turns without the console alternate with turns
-//! in which its pages are opened one after another, at each of the rates in [`USAGES`].
+//! them, and a thousand further groups and quotas fill the other lists. `sakia console` shares the machine with the
+//! brokers. Turns in which it only samples its history alternate with turns in which its pages are opened one after
+//! another, at each of the rates in [`USAGES`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -43,8 +44,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let load = workload("beside-console", options)?;
     let topic = cluster.create_topic_for(&load, &[])?;
     create_groups_and_quotas(&cluster, &topic.name, options.full_or_quick(1_000, 10))?;
+    let origin = cluster.start_console(options)?;
     cluster.settle()?;
-    let origin = cluster.brokers[0].metrics_url.trim_end_matches("/metrics").to_owned();
     let lists = ["/", "/brokers", "/broker?id=2", "/topics", "/topics?sort=-size", "/topics?q=small-7", "/groups"];
     let mut paths = Vec::from(lists.map(str::to_owned));
     paths.extend([format!("/topic?name={large_topic}"), format!("/records?topic={}", topic.name)]);
@@ -57,7 +58,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     measure(&mut cluster, "Warm-up", &load, &topic)?;
     let turns = take_turns(options.full_or_quick(5, 1), 1 + USAGES.len(), |index| {
         if index == 0 {
-            return measure(&mut cluster, "Produce without the console", &load, &topic);
+            return measure(&mut cluster, "Produce with an idle console", &load, &topic);
         }
         let (usage, pause) = USAGES[index - 1];
         measure_beside(&mut cluster, &format!("Produce with {usage}"), &load, &topic, |stop| user.browse(pause, stop))

@@ -229,12 +229,10 @@ api_keys! {
     20022 MovePartition 0..=0 0
     20023 DescribeMetrics 0..=0 0
     20024 DescribeReplicas 0..=0 0
-    20025 ConsoleEnvelope 0..=0 0
     20026 Relay 0..=0 0
     20027 MirrorAppend 0..=0 0
     20028 MirrorHeartbeat 0..=0 0
     20029 DescribeLag 0..=0 0
-    20030 DescribeGroupLag 0..=0 0
     20035 RaftAnnounce 0..=0 0
 }
 

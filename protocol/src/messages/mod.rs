@@ -17,7 +17,6 @@ pub mod alter_user_scram_credentials;
 pub mod api_versions;
 pub mod broker_heartbeat;
 pub mod broker_registration;
-pub mod console_envelope;
 pub mod consumer_group_describe;
 pub mod consumer_group_heartbeat;
 pub mod create_acls;
@@ -31,7 +30,6 @@ pub mod describe_acls;
 pub mod describe_client_quotas;
 pub mod describe_cluster;
 pub mod describe_configs;
-pub mod describe_group_lag;
 pub mod describe_groups;
 pub mod describe_lag;
 pub mod describe_log_dirs;
@@ -155,12 +153,10 @@ macro_rules! for_each_api {
             MovePartition move_partition 0..=0, 0, MovePartitionRequest MovePartitionResponse;
             DescribeMetrics describe_metrics 0..=0, 0, DescribeMetricsRequest DescribeMetricsResponse;
             DescribeReplicas describe_replicas 0..=0, 0, DescribeReplicasRequest DescribeReplicasResponse;
-            ConsoleEnvelope console_envelope 0..=0, 0, ConsoleEnvelopeRequest ConsoleEnvelopeResponse;
             Relay relay 0..=0, 0, RelayRequest RelayResponse;
             MirrorAppend mirror_append 0..=0, 0, MirrorAppendRequest MirrorAppendResponse;
             MirrorHeartbeat mirror_heartbeat 0..=0, 0, MirrorHeartbeatRequest MirrorHeartbeatResponse;
             DescribeLag describe_lag 0..=0, 0, DescribeLagRequest DescribeLagResponse;
-            DescribeGroupLag describe_group_lag 0..=0, 0, DescribeGroupLagRequest DescribeGroupLagResponse;
         }
     };
 }

@@ -4,8 +4,8 @@
 //! crates `sakia-bench` and `sakia-mirror` implement `bench` and `mirror`.
 //!
 //! Every command has `--json` ([`output`]) and examples in its help. Destructive ones ask first ([`prompt`]), long ones
-//! show a `progress` bar, and [`error`] defines the exit codes. The public modules are those that `sakia server` and
-//! `sakia dev` use too.
+//! show a `progress` bar, and [`error`] defines the exit codes. The public modules are those that `sakia server`,
+//! `console` and `dev` use too.
 
 mod broker;
 mod cluster;
@@ -41,7 +41,8 @@ mod wal_dump;
 use clap::{Args, Subcommand};
 use sakia_bench::error::BenchError;
 
-use crate::connection::{ClientArgs, ConnectionArgs};
+use crate::connection::ClientArgs;
+pub use crate::connection::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::properties::ConfigArgs;

@@ -24,10 +24,10 @@ units=$root/lib/systemd/system
 doc=$root/usr/share/doc/sakia
 
 install -D "$binary" "$root/usr/bin/sakia"
-install -D -m 644 "$here/server.properties" "$root/etc/sakia/server.properties"
+install -D -m 644 -t "$root/etc/sakia" "$here"/{server,console}.properties
+install -D -m 644 -t "$units" "$here"/{sakia,sakia-console}.service
 
-# The second unit is for a controller in its own process. It differs only in its files.
-install -D -m 644 "$here/sakia.service" "$units/sakia.service"
+# The unit for a controller in its own process differs from sakia.service only in its files.
 sed -e 's/^Description=.*/Description=Sakia controller/' \
     -e '/^# A broker needs a controller/d; /^After=sakia-controller/d' \
     -e 's|/etc/sakia/server\.|/etc/sakia/controller.|' \
@@ -72,7 +72,7 @@ Description: Kafka-protocol broker that replicates through an object store
  This package contains the broker, the controller, the web console, the
  command-line tools and the systemd units.
 EOF
-echo /etc/sakia/server.properties > "$root/DEBIAN/conffiles"
+printf '%s\n' /etc/sakia/{server,console}.properties > "$root/DEBIAN/conffiles"
 (cd "$root" && find lib usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum > DEBIAN/md5sums)
 
 # GitHub would rename a file with a tilde.

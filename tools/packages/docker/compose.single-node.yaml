@@ -18,3 +18,16 @@ services:
       interval: 1s
       timeout: 5s
       start_period: 30s
+
+  console:
+    profiles: [console]
+    image: sakia
+    pull_policy: never
+    # Every visitor can read all records. Remove console.records if you publish the port on another interface.
+    command: [console, --listen, "0.0.0.0:8080", -b, "sakia:19092", -X, console.records=all]
+    ports: ["127.0.0.1:9644:8080"]
+    healthcheck:
+      test: [CMD, curl, -fs, --noproxy, "*", "http://127.0.0.1:8080/health"]
+      interval: 1s
+      timeout: 5s
+      start_period: 30s

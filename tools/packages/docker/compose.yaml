@@ -31,8 +31,6 @@ x-config: &config
   SAKIA_LISTENERS: HOST://:9092,DOCKER://:19092,CONTROLLER://:9093
   SAKIA_LISTENER_SECURITY_PROTOCOL_MAP: HOST:PLAINTEXT,DOCKER:PLAINTEXT,CONTROLLER:PLAINTEXT
   SAKIA_INTER_BROKER_LISTENER_NAME: DOCKER
-  # The console is published on the loopback interface only. Remove this line if you publish it on another one.
-  SAKIA_HTTP_CONSOLE_ANONYMOUS_RECORDS_ENABLE: "true"
   SAKIA_NUM_PARTITIONS: "6"
   SAKIA_DEFAULT_REPLICATION_FACTOR: "3"
   SAKIA_MIN_INSYNC_REPLICAS: "2"
@@ -69,7 +67,7 @@ services:
       SAKIA_NODE_ID: "1"
       SAKIA_BROKER_RACK: az1
       SAKIA_ADVERTISED_LISTENERS: HOST://127.0.0.1:9092,DOCKER://sakia-1:19092
-    ports: ["127.0.0.1:9092:9092", "127.0.0.1:9644:9644"]
+    ports: ["127.0.0.1:9092:9092", "127.0.0.1:9645:9644"]
     volumes: [sakia-1:/var/lib/sakia]
 
   sakia-2:
@@ -79,7 +77,7 @@ services:
       SAKIA_NODE_ID: "2"
       SAKIA_BROKER_RACK: az2
       SAKIA_ADVERTISED_LISTENERS: HOST://127.0.0.1:9192,DOCKER://sakia-2:19092
-    ports: ["127.0.0.1:9192:9092", "127.0.0.1:9744:9644"]
+    ports: ["127.0.0.1:9192:9092", "127.0.0.1:9745:9644"]
     volumes: [sakia-2:/var/lib/sakia]
 
   sakia-3:
@@ -89,8 +87,23 @@ services:
       SAKIA_NODE_ID: "3"
       SAKIA_BROKER_RACK: az3
       SAKIA_ADVERTISED_LISTENERS: HOST://127.0.0.1:9292,DOCKER://sakia-3:19092
-    ports: ["127.0.0.1:9292:9092", "127.0.0.1:9844:9644"]
+    ports: ["127.0.0.1:9292:9092", "127.0.0.1:9845:9644"]
     volumes: [sakia-3:/var/lib/sakia]
+
+  console:
+    <<: *container
+    # The console does not need io_uring, so it keeps the default seccomp profile.
+    security_opt: ["no-new-privileges:true"]
+    # Every visitor can read all records. Remove console.records if you publish the port on another interface.
+    command: [console, --listen, "0.0.0.0:8080", -X, console.records=all]
+    environment:
+      SAKIA_BOOTSTRAP_SERVER: sakia-1:19092,sakia-2:19092,sakia-3:19092
+    ports: ["127.0.0.1:9644:8080"]
+    healthcheck:
+      test: [CMD, curl, -fs, --noproxy, "*", "http://127.0.0.1:8080/health"]
+      interval: 5s
+      timeout: 5s
+      start_period: 1m
 
   prometheus:
     profiles: [monitoring]

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Restarts the pods of a Helm release that do not run its latest settings, one at a time. It is safe to run it again
+# Restarts the nodes of a Helm release that do not run its latest settings, one at a time. It is safe to run it again
 # after an interruption.
 #
 # Usage: restart.sh NAMESPACE RELEASE [OPTION...]
@@ -34,8 +34,8 @@ is_ready() {
 }
 
 wait_until_healthy() {
-    local broker
-    kube wait pods -l "$release" --for condition=Ready --timeout "$timeout" > /dev/null
+    local nodes=$release,app.kubernetes.io/component!=console broker
+    kube wait pods -l "$nodes" --for condition=Ready --timeout "$timeout" > /dev/null
     broker=$(kube get pods -l "$release,app.kubernetes.io/component=broker" -o 'jsonpath={.items[0].metadata.name}')
     kube exec "$broker" -c sakia -- sakia cluster health --wait --timeout "$timeout" "${health_options[@]}"
 }

@@ -1,7 +1,7 @@
 # Values for a cluster in which nodes authenticate with a certificate and clients with SCRAM, and ACLs are enforced.
-# docs/INSTALL.md describes the three Secrets that it needs.
+# docs/INSTALL.md describes the four Secrets that it needs.
 
-secrets: [sakia-tls, sakia-admin]
+secrets: [sakia-tls, sakia-admin, sakia-console]
 http:
   tokenSecret: sakia-http
 
@@ -29,4 +29,19 @@ brokers:
 
 controllers:
   config:
-    initial.scram.users: SCRAM-SHA-512=[name=admin,password=${dir:/etc/sakia/secrets/sakia-admin:password}]
+    initial.scram.users: >-
+      SCRAM-SHA-512=[name=admin,password=${dir:/etc/sakia/secrets/sakia-admin:password}];
+      SCRAM-SHA-512=[name=console,password=${dir:/etc/sakia/secrets/sakia-console:password}]
+
+# The console does not mount sakia-tls, because that certificate is a super user.
+console:
+  secrets: [sakia-console]
+  config:
+    ssl.truststore.type: PEM
+    ssl.truststore.location: /etc/sakia/secrets/sakia-console/ca.crt
+    sasl.mechanism: SCRAM-SHA-512
+    sasl.username: console
+    sasl.password: ${dir:/etc/sakia/secrets/sakia-console:password}
+    console.ssl.keystore.type: PEM
+    console.ssl.keystore.key: ${dir:/etc/sakia/secrets/sakia-console:tls.key}
+    console.ssl.keystore.certificate.chain: ${dir:/etc/sakia/secrets/sakia-console:tls.crt}

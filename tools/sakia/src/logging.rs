@@ -1,4 +1,4 @@
-//! The log of `sakia server` and `sakia bucket`: text on standard error, or lines of JSON on standard output.
+//! The log of `sakia server`, `console` and `bucket`: text on standard error, or lines of JSON on standard output.
 //!
 //! Each line is written by the thread that logs it. There is no queue that could drop lines of the audit log.
 

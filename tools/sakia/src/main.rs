@@ -1,9 +1,10 @@
-//! The `sakia` binary: the processes of a cluster (`server`, `bucket` and `dev`), and the help of all commands.
+//! The `sakia` binary: the processes of a cluster (`server`, `console`, `bucket` and `dev`), and the help of all commands.
 //!
 //! The admin commands are in [`sakia_cli`]. The tests of `help` enforce the conventions that all commands share.
 
 mod bucket;
 mod completion;
+mod console;
 mod dev;
 mod help;
 mod listeners;
@@ -30,6 +31,8 @@ struct Cli {
 enum Command {
     /// Run a broker, a controller, or both
     Server(server::ServerArgs),
+    /// Run the web console for a cluster
+    Console(Box<console::ConsoleArgs>),
     /// Run an S3-compatible server for development and tests
     Bucket(bucket::BucketArgs),
     /// Run a bucket, a controller and two brokers on this machine
@@ -47,6 +50,10 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    // Only `sakia` itself runs this command, so it is in neither the help nor the completions.
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == sakia_schemas::WORKER_COMMAND) {
+        return sakia_schemas::run_worker();
+    }
     let matches = help::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(&error));
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error));
     // If this fails, the commands that need many files report the limit that remains.
@@ -82,6 +89,7 @@ fn is_json(matches: &ArgMatches) -> bool {
 fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Server(args) => server::run(&args),
+        Command::Console(args) => console::run(&args),
         Command::Bucket(args) => bucket::run(&args),
         Command::Dev(args) => dev::run(&args),
         Command::Admin(command) => sakia_cli::run(*command),

@@ -10,6 +10,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -87,6 +88,7 @@ class Cluster:
         self.base_port = sandbox.reserve_ports()
         # Nothing ever listens on this port.
         self.unused_port = self.base_port + 999
+        self.console_port = self.base_port + 644
         self.data_dir = Path(tempfile.mkdtemp(prefix="cluster-", dir=sandbox.path))
         # Environment variables that give brokers and tools access to the object store.
         self.variables = aws_variables()
@@ -95,7 +97,7 @@ class Cluster:
         return self.base_port + (93 if node == CONTROLLER else 92 + 100 * (node - 1))
 
     def http_port(self, node):
-        return self.base_port + 644 + 100 * (node - 1)
+        return self.base_port + 645 + 100 * (node - 1)
 
     def address(self, node):
         return f"127.0.0.1:{self.port(node)}"
@@ -109,6 +111,9 @@ class Cluster:
 
     def pid(self, node):
         raise NotImplementedError
+
+    def ensure_console(self):
+        """Makes a console listen on `console_port`. `sakia dev` has its own."""
 
     @contextlib.contextmanager
     def paused(self, node):
@@ -275,7 +280,7 @@ class Cluster:
 
 
 class DevCluster(Cluster):
-    """`sakia dev`: two brokers, a controller and the embedded bucket. Start it with `Sandbox.dev_cluster`."""
+    """`sakia dev`: two brokers, a controller, the bucket and the console. Start it with `Sandbox.dev_cluster`."""
 
     def __init__(self, sandbox, config, *args):
         super().__init__(sandbox)
@@ -338,6 +343,7 @@ class ServerCluster(Cluster):
         super().__init__(sandbox)
         self.config = config or {}
         self.processes = {}
+        self.console = None
 
     def node_config(self, node):
         role, listener = ("controller", "CONTROLLER") if node in self.controllers else ("broker", "PLAINTEXT")
@@ -385,6 +391,27 @@ class ServerCluster(Cluster):
             return all(count_unfenced(node) == len(self.brokers) for node in self.brokers)
 
         wait_for("all brokers to be unfenced", is_ready, START_TIMEOUT, CommandError)
+
+    def console_config(self):
+        return {"bootstrap.servers": self.bootstrap, "console.listen": f"127.0.0.1:{self.console_port}"}
+
+    def start_console(self, config=None):
+        """Starts `sakia console`. Its charts show only what happens from now on."""
+        name = f"console-{self.base_port}"
+        path = self.sandbox.write_properties(name, self.console_config() | (config or {}))
+        command = [binary("sakia"), "console", "--command-config", path, "--input", "watched"]
+        self.console = self.sandbox.spawn(name, command, self.variables)
+
+        def is_listening():
+            self.console.assert_running()
+            with socket.create_connection(("127.0.0.1", self.console_port)):
+                return True
+
+        wait_for("the console to listen", is_listening, START_TIMEOUT, OSError)
+
+    def ensure_console(self):
+        if self.console is None:
+            self.start_console()
 
     def controller_metric(self, node, name):
         """Returns None if the controller is down or does not report the metric yet."""

@@ -5,6 +5,8 @@
     assert browser.rows() == [...] and "orders" in browser.text()
     browser.screenshots("topic")
 
+Both start a console for a cluster that has none. Its history begins then, so create them before the traffic.
+
 Every page that `ConsoleBrowser` loads must have no error in the browser's log, violate no Content-Security-Policy,
 request nothing from another origin and weigh at most 300 KB. Set SAKIA_SCREENSHOTS to keep the screenshots.
 """
@@ -33,7 +35,7 @@ Response = collections.namedtuple("Response", "status headers text")
 
 def routes():
     """Returns the paths in the console's route table."""
-    table = (REPOSITORY / "engine/console/src/pages/mod.rs").read_text()
+    table = (REPOSITORY / "tools/console/src/pages/mod.rs").read_text()
     return set(re.findall(r'Route::\w+\(\s*"([^"]+)"', table))
 
 
@@ -58,11 +60,11 @@ def crawl(load):
     return pages
 
 
-class ConsoleClient:
+class HttpClient:
     """A client without a browser. It keeps its session cookie and follows no redirects. `tls` is an SSL context."""
 
-    def __init__(self, cluster, node=1, tls=None):
-        self.address, self.tls, self.cookie = f"127.0.0.1:{cluster.http_port(node)}", tls, None
+    def __init__(self, port, tls=None):
+        self.address, self.tls, self.cookie = f"127.0.0.1:{port}", tls, None
 
     def request(self, method, path, form=None, headers=None):
         if self.tls:
@@ -86,15 +88,21 @@ class ConsoleClient:
         assert response.status == 200, f"{path}: {response.status} {response.text[-2000:]}"
         return response.text
 
+
+class ConsoleClient(HttpClient):
+    def __init__(self, cluster, tls=None):
+        cluster.ensure_console()
+        super().__init__(cluster.console_port, tls)
+
     def log_in(self, user, password):
         return self.request("POST", "/login", {"username": user, "password": password})
 
 
 class ConsoleBrowser(Browser):
-    """A browser for the console of one node. `use` switches to another node or cluster."""
-
-    def __init__(self, sandbox, cluster, node=1, scheme="http"):
+    def __init__(self, sandbox, cluster, scheme="http"):
+        cluster.ensure_console()
         super().__init__(sandbox)
+        self.origin = f"{scheme}://127.0.0.1:{cluster.console_port}"
         self.screenshot_dir = Path(os.environ.get("SAKIA_SCREENSHOTS") or sandbox.path / "screenshots")
         self.call("Runtime.enable")
         # The weight of a page includes its assets.
@@ -102,10 +110,6 @@ class ConsoleBrowser(Browser):
         self.call("Security.setIgnoreCertificateErrors", ignore=True)
         self.call("Emulation.setFocusEmulationEnabled", enabled=True)
         self.resize(1280)
-        self.use(cluster, node, scheme)
-
-    def use(self, cluster, node=1, scheme="http"):
-        self.origin = f"{scheme}://127.0.0.1:{cluster.http_port(node)}"
 
     def resize(self, width, height=800):
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)

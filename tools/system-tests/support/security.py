@@ -12,6 +12,7 @@ import urllib.request
 from confluent_kafka.admin import AdminClient
 
 from support.cluster import EmbeddedBucketCluster
+from support.wait import wait_for
 
 PLAIN_MODULE = "org.apache.kafka.common.security.plain.PlainLoginModule"
 STANDARD_AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
@@ -78,7 +79,8 @@ class Passwords(dict):
 class SecuredCluster(EmbeddedBucketCluster):
     """Brokers serve SASL_SSL, the controller requires client certificates, and HTTPS requires a token.
 
-    The users of PLAIN are the super users `node` and `admin`, and `alice`, who has no ACLs. SCRAM has no users yet.
+    The users of PLAIN are the super users `node` and `admin`, `alice`, who has no ACLs, and `console`, who gets
+    Describe ACLs when the console starts. SCRAM has no users yet.
     """
 
     def __init__(self, sandbox, config=None):
@@ -90,7 +92,7 @@ class SecuredCluster(EmbeddedBucketCluster):
         self.admin_properties = sandbox.write_properties(f"admin-{self.base_port}", self.client_config("admin"))
 
     def node_config(self, node):
-        users = " ".join(f'user_{name}="{self.passwords[name]}"' for name in ("node", "admin", "alice"))
+        users = " ".join(f'user_{name}="{self.passwords[name]}"' for name in ("node", "admin", "alice", "console"))
         config = {
             **super().node_config(node),
             "listener.security.protocol.map": "CLIENT:SASL_SSL,CONTROLLER:SSL",
@@ -125,6 +127,20 @@ class SecuredCluster(EmbeddedBucketCluster):
             "sasl.username": user,
             "sasl.password": password or self.passwords[user],
         }
+
+    def console_config(self):
+        tls = {
+            "console.ssl.keystore.location": self.http_keystore,
+            "console.ssl.key.password": self.passwords["http key"],
+        }
+        return super().console_config() | self.client_config("console") | tls
+
+    def start_console(self, config=None):
+        resources = ("--cluster", "--topic", "*", "--group", "*")
+        self.admin("acl", "create", "--principal", "console", "--operation", "describe", *resources)
+        for node in self.brokers:
+            wait_for("the ACLs", lambda: len(self.admin("acl", "list", "--principal", "console", node=node)) == 3, 30)
+        super().start_console(config)
 
     def admin_client(self):
         return AdminClient(self.client_config("admin"))

@@ -1,19 +1,17 @@
-//! Handles Sakia's DescribeMetrics, which returns the broker's metrics and their history on a Kafka listener.
+//! Handles Sakia's DescribeMetrics, which returns the broker's metrics on a Kafka listener.
 //!
 //! A page can have many megabytes, so the blocking pool renders it. The series of topics that the sender may not
 //! describe are merged into the `__other__` series, which hides the names and keeps the sums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::time::Duration;
 
-use sakia_io::{maybe_yield, now, wall_clock_ms};
+use sakia_io::{maybe_yield, wall_clock_ms};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metrics::{Format, NONE, OTHER, Registry, samples};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse, MetricHistory};
-use sakia_replica::metrics::history::HistoryExcerpt;
+use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
 
 use super::ApiContext;
 
@@ -40,9 +38,6 @@ async fn describe(
     request: &Request,
     body: DescribeMetricsRequest,
 ) -> Result<DescribeMetricsResponse, ErrorCode> {
-    let duration = |millis: i32| u64::try_from(millis).map(Duration::from_millis).or(Err(ErrorCode::InvalidRequest));
-    let length = duration(body.history_ms)?;
-    let step = duration(body.history_step_ms)?;
     let prefixes = body.name_prefixes.unwrap_or_else(|| vec![String::new()]);
     if prefixes.len() > PREFIXES_MAX {
         return Err(ErrorCode::InvalidRequest);
@@ -50,33 +45,20 @@ async fn describe(
     request.reserve_for_listing().await;
     let metrics = context.metrics.clone();
     let has_authorizer = context.access_control.is_enabled();
-    if !length.is_zero() {
-        metrics.history.enable();
-    }
     let read = move || {
         let is_selected = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()));
         let page = render(&metrics.registry, is_selected)?;
         let topics = if has_authorizer { topics_in(&page) } else { BTreeSet::new() };
-        let history =
-            if length.is_zero() { HistoryExcerpt::default() } else { metrics.history.read(length, step, is_selected) };
-        Ok::<_, ErrorCode>((page, topics, history))
+        Ok::<_, ErrorCode>((page, topics))
     };
-    let (mut page, topics, history) = request.run_blocking(read).await?;
-    let time = now();
+    let (mut page, topics) = request.run_blocking(read).await?;
     let timestamp_ms = wall_clock_ms();
     request.reserve_memory(2 * page.len()).await;
     let hidden = denied_topics(context, request, topics).await;
     if !hidden.is_empty() {
         page = request.run_blocking(move || hide_topics(&page, &hidden)).await;
     }
-    let ages = history.times.iter().map(|point| i64::try_from((time - *point).as_millis()).unwrap_or(i64::MAX));
-    Ok(DescribeMetricsResponse {
-        error_code: ErrorCode::None.code(),
-        timestamp_ms,
-        page: page.into(),
-        history_timestamps_ms: ages.map(|age| timestamp_ms.saturating_sub(age)).collect(),
-        history: history.series.into_iter().map(|(name, values)| MetricHistory { name, values }).collect(),
-    })
+    Ok(DescribeMetricsResponse { error_code: ErrorCode::None.code(), timestamp_ms, page: page.into() })
 }
 
 fn render(registry: &Registry, is_selected: impl Fn(&str) -> bool) -> Result<String, ErrorCode> {

@@ -18,11 +18,6 @@ impl<T: ErrorCodes> ErrorCodes for Vec<T> {
     }
 }
 
-/// The response omits what it cannot describe.
-impl ErrorCodes for sakia_protocol::messages::describe_group_lag::DescribeGroupLagResponse {
-    fn record_errors(&self, _stats: &RequestStats) {}
-}
-
 macro_rules! errors {
     ($($module:ident { $($name:ident: $($field:ident)+;)+ })*) => {
         $($(
@@ -61,7 +56,6 @@ errors! {
         AlterUserScramCredentialsResult: error_code;
     }
     api_versions { ApiVersionsResponse: error_code; }
-    console_envelope { ConsoleEnvelopeResponse: error_code; }
     consumer_group_describe { ConsumerGroupDescribeResponse: groups; DescribedGroup: error_code; }
     consumer_group_heartbeat { ConsumerGroupHeartbeatResponse: error_code; }
     create_acls { CreateAclsResponse: results; AclCreationResult: error_code; }

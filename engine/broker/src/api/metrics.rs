@@ -16,11 +16,9 @@ use sakia_network::metrics::SocketMetrics;
 use sakia_replica::fetch_session::FetchSessionMetrics;
 use sakia_replica::metrics::client_series::ClientSeriesTable;
 use sakia_replica::metrics::cost::CostMetrics;
-use sakia_replica::metrics::history::MetricsHistory;
 use sakia_replica::metrics::{purgatory_size, replication_control_bytes_out};
 use sakia_security::quota::QuotaMetrics;
 
-use super::lag::LagHistory;
 use super::metering::{ClientRateFamilies, ProducerFamilies, TrafficFamilies};
 
 declare_metrics! {
@@ -55,10 +53,8 @@ declare_metrics! {
         pub(super) replication_control_bytes_out: Counter => replication_control_bytes_out,
         /// Counts the traffic with followers in other zones.
         pub(super) cost: CostMetrics,
-        /// All metrics of the process, which DescribeMetrics returns together with `history`.
+        /// All metrics of the process, which DescribeMetrics returns.
         pub(super) registry: Registry => Registry::clone,
-        pub(crate) history: MetricsHistory,
-        pub(super) lag_history: Arc<LagHistory> => |_| Arc::default(),
     }
 }
 

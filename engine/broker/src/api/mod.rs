@@ -12,12 +12,12 @@ mod api_versions;
 mod authorization;
 mod client_software;
 mod client_zone;
-mod console_envelope;
 mod consumer_groups;
 mod context;
 mod delete_records;
 mod describe_cluster;
 mod describe_configs;
+mod describe_lag;
 mod describe_log_dirs;
 mod describe_metrics;
 mod describe_producers;
@@ -30,7 +30,6 @@ mod fetch_screening;
 mod find_coordinator;
 mod forward;
 mod groups;
-mod lag;
 mod list_config_resources;
 mod list_offsets;
 mod metadata;
@@ -88,7 +87,6 @@ use metering::ConnectionMeter;
 use relay::serve_at_leaders;
 
 pub use context::ApiContext;
-pub(crate) use lag::run_lag_sampling_loop;
 
 /// The APIs of the client listener with their minimum and maximum versions. Source: kafka-apis (docs/SOURCES.md).
 ///
@@ -156,7 +154,6 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
 
 /// Sakia's own APIs on the client listener. ApiVersions omits them, because only Sakia's brokers and tools know them.
 const UNADVERTISED: &[(ApiKey, i16, i16)] = &[
-    (ApiKey::ConsoleEnvelope, 0, 0),
     (ApiKey::DescribeMetrics, 0, 0),
     (ApiKey::DescribePlacement, 0, 0),
     (ApiKey::MovePartition, 0, 0),
@@ -165,7 +162,6 @@ const UNADVERTISED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::MirrorAppend, 0, 0),
     (ApiKey::MirrorHeartbeat, 0, 0),
     (ApiKey::DescribeLag, 0, 0),
-    (ApiKey::DescribeGroupLag, 0, 0),
 ];
 
 /// The estimated memory for one topic or partition in a response, including its encoding. Decoding reserves memory only
@@ -343,12 +339,10 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::DescribeReplicas => serve(context.clone(), request, async move |_: &_, request: &Request, body| {
             describe_replicas::handle(context, request, body).await
         }),
-        ApiKey::DescribeLag => serve(context, request, lag::describe_offsets),
-        ApiKey::DescribeGroupLag => serve(context, request, lag::describe_groups),
+        ApiKey::DescribeLag => serve(context, request, describe_lag::handle),
         ApiKey::DescribeTopicPartitions => serve(context, request, describe_topic_partitions::handle),
         ApiKey::ConsumerGroupHeartbeat => serve(context, request, consumer_groups::heartbeat),
         ApiKey::ConsumerGroupDescribe => serve(context, request, consumer_groups::describe),
-        ApiKey::ConsoleEnvelope => console_envelope::start(context, request),
         ApiKey::DescribePlacement => serve(context, request, placement::describe),
         ApiKey::MovePartition => serve(context, request, placement::move_partition),
         ApiKey::MirrorAppend => serve(context, request, mirror::append),

@@ -74,12 +74,6 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
     let checkpoints: Vec<_> = checkpoints.map(|(_, requests)| requests).collect();
 
     let metrics = Arc::new(BrokerMetrics::new(&registry));
-    // Without an HTTP listener, a broker is probably not part of a cluster with a console, so the history of its
-    // metrics begins with the first request for it.
-    if config.http_address.is_some() {
-        metrics.api.history.enable();
-    }
-    let _sampling = spawn(TaskPriority::Background, metrics.api.history.clone().run_sampling_loop());
 
     let mut monitored = store.as_ref().map_or_else(Vec::new, |open| MonitoredStore::wal(&config, &open(), &prefix));
     let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();

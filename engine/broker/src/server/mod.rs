@@ -41,7 +41,6 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, Listener};
-use sakia_console::Console;
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Signal, Spawner, TaskPriority, spawn};
 use sakia_metrics::Registry;
 use sakia_network::node_security::{CredentialUpdates, NodeSecurity};
@@ -232,10 +231,9 @@ fn start_monitoring(
     if metrics_bypass_acls(&config.security, address) {
         warn!(%address, "/metrics shows all topic and user names to anybody, despite ACLs; set http.auth.token");
     }
-    let console = config.console.enabled.then(|| Console::new(config.clone(), security, status.clone()));
-    let handler = HttpHandler { config: config.clone(), registry, status, console };
-    let security = HttpSecurity { tls: security.http(), token: security.http_token() };
-    http::serve(address, security, handler).map_err(|source| ServerError::Http { address, source })
+    let listener = sakia_io::Listener::bind(address).map_err(|source| ServerError::Http { address, source })?;
+    http::serve(listener, http::server_config(config, security), http::Endpoints { registry, status });
+    Ok(())
 }
 
 /// Returns whether the node has an authorizer, but other hosts can read `/metrics` without any credential.

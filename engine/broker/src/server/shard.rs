@@ -45,7 +45,7 @@ use tracing::error;
 
 use super::ShutdownProgress;
 use super::mailboxes::{Mailboxes, ShardMessage};
-use crate::api::{ApiContext, BrokerApi, run_lag_sampling_loop};
+use crate::api::{ApiContext, BrokerApi};
 use crate::server::metrics::{BrokerMetrics, ReportedState};
 use crate::server::shard_metrics::{ShardState, TimeSample};
 
@@ -215,7 +215,6 @@ impl Shard {
         spawn(TaskPriority::Background, self.groups.clone().run_offset_expiration_loop()).detach();
         spawn(TaskPriority::Background, self.transactions.clone().run_eviction_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
-        spawn(TaskPriority::Background, run_lag_sampling_loop(self.api.clone())).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
         }

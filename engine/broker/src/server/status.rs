@@ -1,4 +1,4 @@
-//! The state of a broker or controller, as the console and `/ready` see it.
+//! The state of a broker or controller, as `/ready` reports it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_console::ConsoleNode;
 use sakia_controller::Controller;
 use sakia_io::{Instant, now};
 use sakia_metadata::Image;
@@ -46,7 +45,7 @@ pub(super) enum NotReady {
     CatchingUp,
 }
 
-pub(super) trait NodeStatus: ConsoleNode {
+pub(super) trait NodeStatus {
     /// Returns why the node should not receive traffic, or why a rolling restart should not continue.
     fn readiness(&self) -> Result<(), NotReady>;
 }
@@ -116,18 +115,6 @@ impl BrokerStatus {
     }
 }
 
-impl ConsoleNode for BrokerStatus {
-    fn read_image(&self, read: &mut dyn FnMut(&Image)) {
-        if self.has_image() {
-            read(&self.image.borrow());
-        }
-    }
-
-    fn is_leaderless(&self) -> bool {
-        false
-    }
-}
-
 impl NodeStatus for BrokerStatus {
     /// A broker that loses the controllers stays ready, because it still serves its partitions. Otherwise an outage of
     /// the quorum would remove all brokers from a load balancer.
@@ -152,18 +139,6 @@ impl NodeStatus for BrokerStatus {
 pub(super) struct ControllerStatus {
     pub(super) id: BrokerId,
     pub(super) controller: Rc<RefCell<Option<Controller>>>,
-}
-
-impl ConsoleNode for ControllerStatus {
-    fn read_image(&self, read: &mut dyn FnMut(&Image)) {
-        if let Some(controller) = self.controller.borrow().as_ref().filter(|it| it.has_loaded_metadata()) {
-            read(&controller.image());
-        }
-    }
-
-    fn is_leaderless(&self) -> bool {
-        self.controller.borrow().as_ref().is_some_and(|controller| controller.leadership().leader.is_none())
-    }
 }
 
 impl NodeStatus for ControllerStatus {

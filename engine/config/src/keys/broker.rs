@@ -248,8 +248,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         int(0, 65_535),
         "9644",
         Effect::Parse(broker::parse_http_address),
-        "The port of the console, `/metrics`, `/health` and `/ready`. 0 disables them. If the key is not set and the \
-         default port is in use, a free port is chosen.",
+        "The port of `/metrics`, `/health` and `/ready`. 0 disables them. If the key is not set and the default \
+         port is in use, a free port is chosen.",
     )
     .on_any_node(),
     key(
@@ -261,36 +261,11 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .on_any_node(),
     key(
-        "http.console.enable",
-        ConfigType::Boolean,
-        "true",
-        Effect::Set(|c, v| c.console.enabled = v.is_true()),
-        "Whether this node serves the web console.",
-    )
-    .on_any_node(),
-    key(
-        "http.console.records.enable",
-        ConfigType::Boolean,
-        "true",
-        Effect::Set(|c, v| c.console.records_enabled = v.is_true()),
-        "Whether the console of this node shows the contents of records.",
-    )
-    .on_any_node(),
-    key(
-        "http.console.anonymous.records.enable",
-        ConfigType::Boolean,
-        "false",
-        Effect::Set(|c, v| c.console.anonymous_records_enabled = v.is_true()),
-        "Whether the console shows records without a login or token although `http.host` is not a loopback address. \
-         Everybody who can reach the port can then read all records. It has no effect if a listener uses TLS or SASL.",
-    )
-    .on_any_node(),
-    key(
         "http.allowed.hosts",
         ConfigType::List,
         "",
         Effect::Parse(broker::parse_http_hosts),
-        "Further host names under which `/metrics` and the console are served without a login, token or client \
+        "Further host names under which `/metrics` is served without a token or client \
          certificate, such as `sakia.example.com`, `*.example.com` or `*`. IP addresses, names without a dot and the \
          names of the node's listeners are always allowed. Other names are rejected to prevent DNS rebinding.",
     )

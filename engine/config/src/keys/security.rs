@@ -173,27 +173,8 @@ pub(super) const SECURITY_KEYS: &[ConfigKey] = &[
         "http.auth.token",
         Password,
         "",
-        "The bearer token that `/metrics` requires, as does the console without an authorizer. `http.port` serves \
-         HTTPS if any `ssl.` key is set with the prefix `http.`, such as `http.ssl.keystore.location`.",
-    ),
-    node(
-        "http.console.schema.registry.url",
-        Url,
-        "",
-        "The URL of a schema registry with Confluent's API. The console uses it to decode Avro, Protobuf and JSON \
-         Schema records.",
-    ),
-    node(
-        "http.console.schema.registry.basic.auth.user.info",
-        Password,
-        "",
-        "The credentials for the schema registry, in the form `user:password`.",
-    ),
-    node(
-        "http.console.schema.registry.ssl.truststore.location",
-        String,
-        "",
-        "A PEM file with the certificates that are trusted for the schema registry, instead of those of the system.",
+        "The bearer token that `/metrics` requires. `http.port` serves HTTPS if any `ssl.` key is set with the \
+         prefix `http.`, such as `http.ssl.keystore.location`.",
     ),
 ];
 

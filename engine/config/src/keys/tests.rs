@@ -132,7 +132,6 @@ fn production_code_reads_every_config_field() {
         "engine/replica/src",
         "engine/tiered/src",
         "engine/wal/src",
-        "engine/console/src",
         "engine/coordinator/src",
         "engine/controller/src/server",
         "tools/cli/src",

@@ -84,19 +84,6 @@ fn secured_node_has_settings_for_each_listener_and_each_kind_of_connection() {
 }
 
 #[test]
-fn schema_registry_needs_one_url_and_separate_credentials() {
-    const URL: &str = "http.console.schema.registry.url";
-    const USER_INFO: &str = "http.console.schema.registry.basic.auth.user.info";
-    let registry = valid(&[(URL, "https://r:8081/api/"), (USER_INFO, "u:hunter2")]).security.schema_registry.unwrap();
-    assert_eq!((registry.url.as_str(), registry.user_info), ("https://r:8081/api", Some(Secret::new("u:hunter2"))));
-    assert_eq!(registry.tls.truststore, None, "the truststore of the listeners does not apply");
-    for url in ["r:8081", "https://u:hunter2@r", "http://a,http://b", "http://r?token=hunter2"] {
-        assert_eq!(keys_with(Severity::Error, &[(URL, url)]), [URL], "{url}");
-    }
-    assert_eq!(keys_with(Severity::Error, &[(URL, "http://r"), (USER_INFO, "hunter2")]), [USER_INFO]);
-}
-
-#[test]
 fn most_specific_prefix_wins() {
     let config = valid(&[
         (KEYSTORE, "/own.p12"),
@@ -201,8 +188,7 @@ fn every_security_key_is_read() {
         let (values, _) = ConfigValues::validate(&configs(&[SECURED, changes].concat())).unwrap();
         read(&valid(&[]), &values).unwrap().keys_read
     };
-    let registry = [("http.console.schema.registry.url", "https://registry")];
-    let names: Vec<String> = keys_read(&registry).into_iter().chain(keys_read(&oauth)).collect();
+    let names = keys_read(&oauth);
     for key in BROKER_KEYS.iter().filter(|key| is_security_key(key.name)) {
         assert!(names.iter().any(|name| name.ends_with(key.name)), "{}", key.name);
     }

@@ -123,7 +123,7 @@ pub struct ControllerProcess {
     pub has_used_log_dir: bool,
     pub founding_check: FoundingCheck,
     pub registry: Registry,
-    /// Holds the controller while it runs, so that the console can read it.
+    /// Holds the controller while it runs, so that `/ready` can read it.
     pub running_controller: Rc<RefCell<Option<Controller>>>,
     /// Raising this signal starts a clean shutdown.
     pub stop: Signal,

@@ -50,7 +50,10 @@ use job::{Backend, FinishedJob, Job, SendBuffers, Timeout, WriteBuffers};
 use socket::RawAddress;
 use sys::fd_index;
 pub(crate) use sys::schedule_as_bulk;
-pub use sys::{disable_huge_pages, limit_free_memory, raise_open_files_limit, release_free_memory, set_thread_cpus};
+pub use sys::{
+    disable_huge_pages, limit_free_memory, limit_process_memory, raise_open_files_limit, release_free_memory,
+    set_thread_cpus,
+};
 
 /// The origin of the monotonic clock that all shards of the process share.
 static START: OnceLock<Duration> = OnceLock::new();

@@ -147,6 +147,25 @@ pub fn raise_open_files_limit() -> io::Result<()> {
     check(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) })
 }
 
+/// Makes allocations fail once the heap and the stacks of spawned threads together reach `bytes`. A failed allocation
+/// aborts the process, so this also disables core dumps.
+///
+/// # Errors
+/// Returns the OS error of `prctl`, `getrlimit` or `setrlimit`.
+pub fn limit_process_memory(bytes: u64) -> io::Result<()> {
+    const NOT_DUMPABLE: libc::c_ulong = 0;
+    // Unlike `RLIMIT_CORE`, this also applies if the kernel pipes core dumps to a program.
+    // SAFETY: The call takes no pointers.
+    check(unsafe { libc::prctl(libc::PR_SET_DUMPABLE, NOT_DUMPABLE) })?;
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // `RLIMIT_AS` would also count the executable, and the address space that malloc only reserves.
+    // SAFETY: `limit` is writable and outlives the call.
+    check(unsafe { libc::getrlimit(libc::RLIMIT_DATA, &raw mut limit) })?;
+    limit.rlim_cur = limit.rlim_cur.min(bytes);
+    // SAFETY: `limit` outlives the call.
+    check(unsafe { libc::setrlimit(libc::RLIMIT_DATA, &raw const limit) })
+}
+
 fn read_clock(clock: libc::clockid_t) -> Option<Duration> {
     // SAFETY: All fields of `timespec` are integers, for which zero is valid.
     let mut time: libc::timespec = unsafe { std::mem::zeroed() };

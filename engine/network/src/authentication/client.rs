@@ -33,6 +33,13 @@ pub(crate) enum SaslConnectError {
     Token(#[from] OAuthError),
 }
 
+impl SaslConnectError {
+    /// Returns whether the credentials are at fault, as opposed to the connection.
+    pub(crate) fn is_rejection(&self) -> bool {
+        matches!(self, Self::Login(LoginError::Rejected { .. } | LoginError::Mechanism(_)))
+    }
+}
+
 /// The SASL credentials for one kind of peer, which all shards share.
 pub(crate) struct SaslConnector(Rotating<SaslCredentials>);
 

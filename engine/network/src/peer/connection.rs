@@ -5,6 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -126,7 +127,10 @@ impl PeerConnection {
                 self.renew_at.set(renew_at);
                 return Ok(());
             }
-            Err(error) => error.to_string(),
+            Err(error) => {
+                self.shared.connector.was_rejected.fetch_or(error.is_rejection(), Ordering::Relaxed);
+                error.to_string()
+            }
         };
         self.shared.connector.log_failure(&self.shared.address, &cause);
         self.drain().await;

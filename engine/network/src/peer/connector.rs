@@ -1,13 +1,16 @@
 //! Authenticates the connections that a node opens to other nodes.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use sakia_io::{LogRateLimiter, Stream, TaskPriority, now, timeout};
+use sakia_security::config::SaslClientConfig;
 use tracing::warn;
 
 use super::{PeerAddress, PeerClient};
 use crate::authentication::SaslConnector;
+use crate::authentication::oauth::OAuthError;
 use crate::tls::TlsConnector;
 use crate::transport::Transport;
 
@@ -22,11 +25,29 @@ pub struct PeerConnector {
     pub(crate) sasl: Option<Arc<SaslConnector>>,
     /// Limits the messages about each host and port, for all threads together.
     failure_log: Arc<Mutex<LogRateLimiter<(String, u16)>>>,
+    pub(super) was_rejected: Arc<AtomicBool>,
 }
 
 impl PeerConnector {
     pub(crate) fn new(tls: Option<TlsConnector>, sasl: Option<SaslConnector>) -> Self {
-        Self { tls, sasl: sasl.map(Arc::new), failure_log: Arc::default() }
+        Self { tls, sasl: sasl.map(Arc::new), ..Self::default() }
+    }
+
+    /// Returns a connector with the same TLS settings and other SASL credentials, or none.
+    ///
+    /// # Errors
+    /// Fails if the mechanism needs a token that cannot be obtained.
+    pub async fn with_sasl(&self, config: Option<&SaslClientConfig>) -> Result<Self, OAuthError> {
+        let sasl = match config {
+            Some(config) => Some(Arc::new(SaslConnector::load(config).await?)),
+            None => None,
+        };
+        Ok(Self { sasl, was_rejected: Arc::default(), ..self.clone() })
+    }
+
+    /// Returns whether a peer has ever rejected the SASL credentials.
+    pub fn was_rejected(&self) -> bool {
+        self.was_rejected.load(Ordering::Relaxed)
     }
 
     /// Creates a client that connects on first use. Its tasks run on the current shard in the given scheduling class.

@@ -5,7 +5,6 @@
 
 pub mod client_series;
 pub mod cost;
-pub mod history;
 
 use sakia_metrics::{Aggregation, Counter, Counters, Description, Gauge, Gauges, Registry, declare_metrics, metric};
 

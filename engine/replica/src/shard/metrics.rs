@@ -76,7 +76,7 @@ impl TopicGuards {
 }
 
 /// Keeps the counters of a topic registered. They are removed with the last guard, when the broker has no replica of
-/// the topic left. Those of internal topics stay, because the history would count removed series as client traffic.
+/// the topic left.
 pub struct TopicSeriesGuard {
     guards: TopicGuards,
     topic: String,
@@ -104,7 +104,7 @@ impl Drop for TopicSeriesGuard {
         let mut counts = self.guards.lock();
         let count = counts.get_mut(&self.topic).expect("every guard is counted");
         *count -= 1;
-        if *count == 0 && !is_internal(&self.topic) {
+        if *count == 0 {
             counts.remove(&self.topic);
             TopicFamilies::new(&self.guards.registry).remove(&[&self.topic]);
         }

@@ -36,8 +36,6 @@ pub struct SecurityConfig {
     /// The settings of the authorizer, if `authorizer.class.name` enables it.
     pub authorizer: Option<AuthorizerConfig>,
     pub http: HttpSecurityConfig,
-    /// Present if `http.console.schema.registry.url` is set.
-    pub schema_registry: Option<SchemaRegistryConfig>,
 }
 
 /// The settings of one listener. The two options together determine its security protocol.
@@ -92,17 +90,6 @@ pub struct HttpSecurityConfig {
     pub tls: Option<TlsConfig>,
     /// The bearer token that requests must carry.
     pub token: Option<Secret>,
-}
-
-/// How the console connects to a schema registry. The keys have the prefix `http.console.schema.registry.`.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct SchemaRegistryConfig {
-    /// `url`, without a trailing slash.
-    pub url: String,
-    /// `basic.auth.user.info`, in the form `user:password`.
-    pub user_info: Option<Secret>,
-    /// The certificates that are trusted for an `https` URL, from `ssl.truststore.location`.
-    pub tls: TlsConfig,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -213,6 +200,8 @@ pub enum SaslClientConfig {
 /// Where a client gets its OAUTHBEARER token (`sasl.oauthbearer.token.endpoint.url`).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TokenSource {
+    /// The token with which a user has logged in to the console.
+    Fixed(Secret),
     /// A file, which is read for each authentication.
     File(PathBuf),
     /// The client credentials grant of RFC 6749, section 4.4.

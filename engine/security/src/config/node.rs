@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::sasl_keys::{self, ENABLED_MECHANISMS, Login};
 use super::scope::{Findings, Scope};
 use super::{
-    AuthorizerConfig, ClientSecurityConfig, HttpSecurityConfig, ListenerSecurityConfig, SchemaRegistryConfig,
-    SecurityConfig, SecurityConfigError, SecurityProtocol, StoreSource, TlsConfig, tls_keys,
+    AuthorizerConfig, ClientSecurityConfig, HttpSecurityConfig, ListenerSecurityConfig, SecurityConfig,
+    SecurityConfigError, SecurityConfigErrors, SecurityProtocol, tls_keys,
 };
 use crate::Principal;
 
@@ -53,8 +53,7 @@ impl SecurityConfig {
             inter_broker: connect(&listeners.inter_broker, "sasl.mechanism.inter.broker.protocol"),
             controller: connect(&listeners.controller, "sasl.mechanism.controller.protocol"),
             authorizer: read_authorizer(&root),
-            http: read_http(&root, properties),
-            schema_registry: read_schema_registry(&root),
+            http: read_http(&root, properties, "http"),
         };
         SecurityReport { config, errors: findings.errors.take(), keys_read: findings.keys_read.take() }
     }
@@ -111,35 +110,27 @@ fn read_authorizer(root: &Scope<'_>) -> Option<AuthorizerConfig> {
     Some(AuthorizerConfig { super_users: super_users.unwrap_or_default(), allow_if_no_acl })
 }
 
-/// The HTTP listener does not inherit the `ssl.*` keys, so that securing the Kafka listeners does not break scrapers.
-fn read_http(root: &Scope<'_>, properties: &BTreeMap<String, String>) -> HttpSecurityConfig {
-    const TOKEN: &str = "http.auth.token";
-    if root.raw(TOKEN).is_some_and(|token| token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic())) {
-        root.reject(TOKEN, "must be printable ASCII without spaces; remove the key to serve HTTP without a token");
+impl HttpSecurityConfig {
+    /// Reads `PREFIX.auth.token` and the keys `PREFIX.ssl.*` of a server that is not a node.
+    ///
+    /// # Errors
+    /// Returns all keys that are missing, invalid or unsupported.
+    pub fn from_properties(properties: &BTreeMap<String, String>, prefix: &str) -> Result<Self, SecurityConfigErrors> {
+        let findings = Findings::default();
+        let config = read_http(&Scope::new(properties, &findings), properties, prefix);
+        let errors = findings.errors.take();
+        if errors.is_empty() { Ok(config) } else { Err(SecurityConfigErrors(errors)) }
     }
-    let scope = root.nested("http").without_fallback();
-    let has_tls = properties.keys().any(|key| key.starts_with("http.ssl."));
-    HttpSecurityConfig { tls: has_tls.then(|| tls_keys::read_server(&scope, &scope)), token: root.secret(TOKEN) }
 }
 
-fn read_schema_registry(root: &Scope<'_>) -> Option<SchemaRegistryConfig> {
-    const USER_INFO: &str = "basic.auth.user.info";
-    let scope = root.nested("http.console.schema.registry").without_fallback();
-    let url = scope.text("url")?;
-    // The URL appears on pages when a request fails.
-    if url.contains('@') {
-        scope.reject("url", &format!("must not contain credentials; set http.console.schema.registry.{USER_INFO}"));
-    } else if !(url.starts_with("https://") || url.starts_with("http://")) || url.contains([',', '?', '#']) {
-        scope.reject("url", "must be one https or http URL without a query, such as https://registry:8081");
+/// An HTTP listener does not inherit the `ssl.*` keys, so that securing the Kafka listeners does not break scrapers.
+fn read_http(root: &Scope<'_>, properties: &BTreeMap<String, String>, prefix: &str) -> HttpSecurityConfig {
+    const TOKEN: &str = "auth.token";
+    let scope = root.nested(prefix).without_fallback();
+    if scope.raw(TOKEN).is_some_and(|token| token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic())) {
+        scope.reject(TOKEN, "must be printable ASCII without spaces; remove the key to serve HTTP without a token");
     }
-    if scope.text(USER_INFO).is_some_and(|user_info| !user_info.contains(':')) {
-        scope.reject(USER_INFO, "must have the form user:password");
-    }
-    let truststore = scope.text("ssl.truststore.location");
-    let truststore = truststore.map(|path| StoreSource::File { path: path.into(), password: None });
-    Some(SchemaRegistryConfig {
-        url: url.trim_end_matches('/').to_owned(),
-        user_info: scope.secret(USER_INFO),
-        tls: TlsConfig { truststore, ..TlsConfig::default() },
-    })
+    let tls_prefix = format!("{prefix}.ssl.");
+    let has_tls = properties.keys().any(|key| key.starts_with(&tls_prefix));
+    HttpSecurityConfig { tls: has_tls.then(|| tls_keys::read_server(&scope, &scope)), token: scope.secret(TOKEN) }
 }

@@ -1,42 +1,31 @@
-//! The console and the probes over the simulated network, and the ConsoleEnvelope that carries the console's requests.
+//! The console and the probes over the simulated network.
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sakia_console::ConsoleConfig;
 use sakia_io::sim::Crash;
-use sakia_io::{Stream, now};
+use sakia_io::{Stream, now, sleep};
 use sakia_metadata::acl::AclOperation::{ClusterAction, Describe, Read};
 use sakia_metadata::acl::Permission::Allow;
 use sakia_metadata::acl::{CLUSTER_NAME, ResourceType};
 use sakia_metadata::store_capability::ObjectAckSupport;
-use sakia_network::forwarded_client::ForwardedClient;
-use sakia_network::peer::PeerClient;
-use sakia_protocol::api::Request;
-use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression};
-use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
-use sakia_protocol::messages::console_envelope::ConsoleEnvelopeRequest;
-use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
-use sakia_protocol::messages::describe_group_lag::DescribeGroupLagRequest;
-use sakia_protocol::messages::fetch::FetchRequest;
-use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
-use sakia_protocol::messages::metadata::MetadataRequest;
+use sakia_protocol::messages::describe_lag::{DescribeLagRequest, LagOffset};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
-use sakia_security::Principal;
 
-use crate::harness::client::KafkaClient;
+use crate::harness::client::{KafkaClient, PORT};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
-use crate::tests::security::authorization::{
-    AUTHORIZER_CONFIGS, add_acls, add_users_listener, connect, fetch_request, run,
-};
+use crate::tests::security::authorization::{AUTHORIZER_CONFIGS, USERS_PORT, add_acls, add_users_listener, run};
 use crate::workloads::producer;
 
 const SECOND: Duration = Duration::from_secs(1);
-const HTTP: [(&str, &str); 3] =
-    [("http.host", "0.0.0.0"), ("http.port", "9644"), ("http.console.anonymous.records.enable", "true")];
+const HTTP: [(&str, &str); 2] = [("http.host", "0.0.0.0"), ("http.port", "9644")];
+const CONSOLE: &str = "console";
 const RECORD: &str = "confidential";
 
 /// Returns two brokers and a controller that serve HTTP and have not been started.
@@ -56,14 +45,38 @@ async fn create_topics(admin: &KafkaClient) {
     }
 }
 
-/// Starts a cluster with an authorizer, whose brokers have the PLAIN users `broker`, `alice` and `bob`.
+/// Starts the nodes and a console, whose first bootstrap server is broker 2.
+fn start_with_console(cluster: &mut Cluster, port: u16, properties: &[(&str, &str)]) {
+    cluster.start_missing();
+    cluster.world.run_for(3 * SECOND);
+    let defaults = [("console.listen", "0.0.0.0:9644"), ("console.records", "all")];
+    let properties: BTreeMap<_, _> =
+        defaults.iter().chain(properties).map(|(k, v)| ((*k).into(), (*v).into())).collect();
+    let config = ConsoleConfig::new(["az2", "az1"].map(|host| (host.to_owned(), port)).into(), &properties).unwrap();
+    cluster.world.spawn_client(&cluster.world.machine(CONSOLE), async {
+        sakia_console::start(config).await.unwrap();
+        std::future::pending::<()>().await;
+    });
+    cluster.world.run_for(SECOND);
+}
+
+/// Starts a cluster with an authorizer, whose brokers have the PLAIN users `broker`, `alice` and `bob`. The console's
+/// own user is `broker`, who may describe everything.
 fn start_secured() -> Cluster {
     let mut cluster = new_cluster(&AUTHORIZER_CONFIGS);
     cluster.brokers.iter_mut().for_each(add_users_listener);
-    cluster.start_missing();
-    cluster.world.run_for(3 * SECOND);
+    let login = [
+        ("security.protocol", "SASL_PLAINTEXT"),
+        ("sasl.mechanism", "PLAIN"),
+        ("sasl.username", "broker"),
+        ("sasl.password", "secret"),
+    ];
+    start_with_console(&mut cluster, USERS_PORT, &login);
     run(&cluster, async |admin| {
         add_acls(&admin, "broker", &[(Allow, ClusterAction, ResourceType::Cluster, CLUSTER_NAME)]).await;
+        let everything =
+            [(ResourceType::Cluster, CLUSTER_NAME), (ResourceType::Topic, "*"), (ResourceType::Group, "*")];
+        add_acls(&admin, "broker", &everything.map(|(kind, name)| (Allow, Describe, kind, name))).await;
         add_acls(&admin, "alice", &[(Allow, Read, ResourceType::Topic, "orders")]).await;
         add_acls(&admin, "bob", &[(Allow, Describe, ResourceType::Topic, "orders")]).await;
         create_topics(&admin).await;
@@ -87,11 +100,15 @@ async fn get(host: &str, target: &str, cookie: &str) -> (u16, String) {
     exchange(host, format!("GET {target} HTTP/1.1\r\nCookie: {cookie}\r\nConnection: close\r\n\r\n")).await
 }
 
+async fn post(target: &str, headers: &str, form: &str) -> (u16, String) {
+    let length = form.len();
+    exchange(CONSOLE, format!("POST {target} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n{form}")).await
+}
+
 /// Returns the session cookie of a user.
-async fn log_in(host: &str, user: &str) -> String {
-    let form = format!("username={user}&password=secret");
-    let (_, response) =
-        exchange(host, format!("POST /login HTTP/1.1\r\nContent-Length: {}\r\n\r\n{form}", form.len())).await;
+async fn log_in(user: &str) -> String {
+    let (_, response) = post("/login", "", &format!("username={user}&password=secret&next=//evil.test")).await;
+    assert!(response.contains("location: /\r\n"), "{response}");
     response.split_once("set-cookie: ").unwrap().1.split(';').next().unwrap().to_owned()
 }
 
@@ -109,28 +126,86 @@ fn readiness(cluster: &Cluster, host: &'static str) -> String {
 #[test]
 fn users_see_only_what_their_acls_allow() {
     run(&start_secured(), async |admin| {
-        assert_eq!(get("az2", "/topics", "").await.0, 303);
-        let alice = log_in("az2", "alice").await;
-        let bob = log_in("az2", "bob").await;
-        assert_eq!(get("az1", "/topics", &alice).await.0, 303);
-        let (_, topics) = get("az2", "/topics", &alice).await;
-        assert!(topics.contains("orders") && !topics.contains("payroll") && !topics.contains("is missing"), "{topics}");
-        for name in ["payroll", "absent"] {
-            assert_eq!(get("az2", &format!("/topic?name={name}"), &alice).await.0, 403);
+        for (group, topic) in [("shipping", "orders"), ("salaries", "payroll")] {
+            while admin.commit(group, &(topic.to_owned(), 0), 0).await.is_err() {
+                sleep(SECOND).await;
+            }
         }
-        assert!(get("az2", "/records?topic=orders", &alice).await.1.contains(RECORD));
-        assert_eq!(get("az2", "/records?topic=orders", &bob).await.0, 403);
+        add_acls(&admin, "alice", &[(Allow, Describe, ResourceType::Group, "shipping")]).await;
+        sleep(40 * SECOND).await;
+        assert_eq!(get(CONSOLE, "/topics", "").await.0, 303);
+        let alice = log_in("alice").await;
+        let bob = log_in("bob").await;
+        for (target, shown) in [("/topics", "orders"), ("/groups", "shipping"), ("/group?id=shipping", "<polyline")] {
+            let (_, page) = get(CONSOLE, target, &alice).await;
+            assert!(page.contains(shown), "{page}");
+            assert!(["payroll", "salaries", "is missing"].iter().all(|text| !page.contains(text)), "{page}");
+        }
+        for target in ["/topic?name=payroll", "/topic?name=absent", "/group?id=salaries", "/group?id=absent"] {
+            assert_eq!(get(CONSOLE, target, &alice).await.0, 404, "{target}");
+        }
+        assert_eq!(get(CONSOLE, "/cost", &alice).await.0, 403);
+        assert!(get(CONSOLE, "/records?topic=orders", &alice).await.1.contains(RECORD));
+        assert_eq!(get(CONSOLE, "/records?topic=orders", &bob).await.0, 403);
         add_acls(&admin, "bob", &[(Allow, Read, ResourceType::Topic, "orders")]).await;
-        assert!(get("az2", "/records?topic=orders", &bob).await.1.contains(RECORD));
+        sleep(SECOND).await;
+        assert!(get(CONSOLE, "/records?topic=orders", &bob).await.1.contains(RECORD));
     });
 }
 
-/// Returns the lag in records and in seconds that a broker has sampled for a group, with the number of its points.
-async fn sampled_lag(kafka: &KafkaClient, group: &str) -> (i64, i64, usize) {
-    let request = DescribeGroupLagRequest { group_id: Some(group.to_owned()), topic: None };
-    let response = kafka.coordinator(group).await.unwrap().call(&request, 0, SECOND).await.unwrap();
-    let group = &response.groups[0];
-    (group.lag, group.lag_ms / 1000, group.history.len())
+#[test]
+fn session_ends_with_a_logout_or_too_many_newer_ones() {
+    run(&start_secured(), async |_| {
+        let first = log_in("alice").await;
+        let second = log_in("alice").await;
+        assert_eq!(get(CONSOLE, "/topics", &format!("other=1; {second}")).await.0, 200);
+        assert_eq!(get(CONSOLE, "/topics", &second[..second.len() - 1]).await.0, 303);
+        for (header, expected) in
+            [("Origin: null", 403), ("Sec-Fetch-Site: same-site", 403), ("Origin: http://c:1", 303)]
+        {
+            let headers = format!("Host: c:1\r\nCookie: {second}\r\n{header}\r\n");
+            assert_eq!(post("/logout", &headers, "").await.0, expected, "{header}");
+            assert_eq!(get(CONSOLE, "/topics", &second).await.0 == 200, expected == 403, "{header}");
+        }
+        for _ in 0..32 {
+            assert_eq!(get(CONSOLE, "/topics", &first).await.0, 200);
+            log_in("alice").await;
+        }
+        assert_eq!(get(CONSOLE, "/topics", &first).await.0, 303);
+    });
+}
+
+#[test]
+fn failed_logins_look_alike_and_are_limited() {
+    let cluster = start_secured();
+    run(&cluster, async |_| {
+        let try_log_in =
+            async |user, password| post("/login", "", &format!("username={user}&password={password}")).await;
+        let mut pages = Vec::new();
+        for (user, password) in [("alice", "wrong"), ("alice", ""), ("carol", "secret"), ("carol", "")].repeat(2) {
+            let (status, response) = try_log_in(user, password).await;
+            assert!(status == 403 && !response.contains("set-cookie"), "{response}");
+            pages.push(response.split_once("\r\n\r\n").unwrap().1.replace(user, ""));
+        }
+        assert!(pages.iter().all(|page| *page == pages[0]));
+        log_in("alice").await;
+        for (password, expected) in [("wrong", 403), ("wrong", 403), ("wrong", 429), ("secret", 429)] {
+            assert_eq!(try_log_in("alice", password).await.0, expected);
+        }
+    });
+    cluster.world.run_for(60 * SECOND);
+    run(&cluster, async |_| log_in("alice").await);
+}
+
+#[test]
+fn query_is_limited_in_bytes_and_parameters() {
+    let mut cluster = new_cluster(&[]);
+    start_with_console(&mut cluster, PORT, &[]);
+    run(&cluster, async |_| {
+        for (query, expected) in [("a&".repeat(31), 200), ("a&".repeat(33), 414), ("a".repeat(2049), 414)] {
+            assert_eq!(get(CONSOLE, &format!("/topics?{query}"), "").await.0, expected);
+        }
+    });
 }
 
 #[test]
@@ -152,68 +227,54 @@ fn time_lag_is_the_age_of_the_first_unconsumed_record_also_in_a_quiet_topic() {
     run(&cluster, async |kafka| kafka.create_topic("orders", 1, 2, &[]).await);
     write(&cluster);
     write(&cluster);
-    let cases = [(0, 4, 225..=255), (1, 3, 125..=155), (2, 2, 125..=155), (3, 1, 0..=0), (4, 0, 0..=0), (9, 0, 0..=0)];
+    let cases = [(0, 200..=205), (1, 100..=105), (2, 100..=105), (3, 0..=0), (4, 0..=0), (9, 0..=0)];
     run(&cluster, async move |kafka| {
-        for offset in [0, 1, 2, 3, 4, 9] {
-            while kafka.commit(&format!("at-{offset}"), &orders(), offset).await.is_err() {
-                sakia_io::sleep(SECOND).await;
-            }
+        kafka.refresh(&["orders"]).await.unwrap();
+        let topic = kafka.topic("orders").unwrap();
+        let leader = kafka.peer(topic.partitions[0].leader.unwrap()).unwrap();
+        for (offset, ages) in cases {
+            let offsets = vec![LagOffset { topic_id: topic.id, partition_index: 0, offset }];
+            let lag = leader.call(&DescribeLagRequest { offsets }, 0, SECOND).await.unwrap().lags.remove(0);
+            assert!(lag.high_watermark == 4 && ages.contains(&(lag.lag_ms / 1000)), "{offset}: {lag:?}");
         }
-    });
-    cluster.world.run_for(45 * SECOND);
-    run(&cluster, async move |kafka| {
-        for (offset, expected, ages) in cases {
-            let (lag, seconds, points) = sampled_lag(&kafka, &format!("at-{offset}")).await;
-            assert!(lag == expected && ages.contains(&seconds) && points >= 3, "{offset}: {lag} {seconds} {points}");
-        }
-    });
-}
-
-#[test]
-fn cluster_with_sasl_but_no_authorizer_shows_records_only_after_a_login() {
-    let mut cluster = new_cluster(&[]);
-    cluster.brokers.iter_mut().for_each(add_users_listener);
-    cluster.start_missing();
-    cluster.world.run_for(3 * SECOND);
-    run(&cluster, async |admin| {
-        create_topics(&admin).await;
-        for host in ["az1", "control"] {
-            assert_eq!(get(host, "/records?topic=orders", "").await.0, 303);
-        }
-        assert!(get("control", "/topics", "").await.1.contains("this controller has no credentials"));
-        assert!(get("az1", "/records?topic=orders", &log_in("az1", "bob").await).await.1.contains(RECORD));
     });
 }
 
 #[test]
 fn broker_that_hangs_or_is_dead_delays_a_page_by_one_second_at_most() {
     let mut cluster = new_cluster(&[("broker.session.timeout.ms", "60000")]);
-    cluster.start_missing();
-    cluster.world.run_for(3 * SECOND);
+    start_with_console(&mut cluster, PORT, &[]);
     let load_pages = |cluster: &Cluster, expected: Option<&'static str>| {
         run(cluster, async move |_| {
-            for host in ["az1", "control"] {
-                for target in ["/", "/topics", "/topic?name=payroll", "/records?topic=payroll", "/brokers"] {
-                    let started = now();
-                    let (status, page) = get(host, target, "").await;
-                    assert!(status == 200 && now() - started < SECOND * 11 / 10, "{target}: {:?}", now() - started);
-                    let notice = page.split_once("Data from broker 2 is missing: ").map(|(_, reason)| reason);
-                    assert_eq!(notice.is_some(), expected.is_some(), "{host} {target}: {page}");
-                    assert!(notice.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{target}: {page}");
-                }
+            for target in ["/", "/topics", "/topic?name=payroll", "/records?topic=payroll", "/brokers", "/groups"] {
+                let started = now();
+                let (status, page) = get(CONSOLE, target, "").await;
+                assert!(status == 200 && now() - started < SECOND * 11 / 10, "{target}: {:?}", now() - started);
+                let notice = page.split_once("Data from broker 2 is missing: ").map(|(_, reason)| reason);
+                assert_eq!(notice.is_some(), expected.is_some(), "{target}: {page}");
+                assert!(notice.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{target}: {page}");
             }
         });
     };
     run(&cluster, async |admin| create_topics(&admin).await);
+    cluster.world.run_for(SECOND);
     load_pages(&cluster, None);
     cluster.brokers[1].machine.pause();
+    cluster.world.run_for(SECOND);
     load_pages(&cluster, Some("no response within 1s"));
     cluster.brokers[1].machine.resume();
     load_pages(&cluster, None);
     cluster.crash_broker(1, Crash::PowerLoss);
     load_pages(&cluster, Some(""));
     cluster.world.run_for(61 * SECOND);
-    assert!(run(&cluster, async |_| get("az1", "/topics", "").await.1).contains("missing: fenced"));
+    assert!(run(&cluster, async |_| get(CONSOLE, "/topics", "").await.1).contains("missing: fenced"));
+
+    cluster.crash_broker(0, Crash::PowerLoss);
+    cluster.world.run_for(5 * SECOND);
+    for (target, expected) in [("/topics", "payroll"), ("/", ">Unhealthy<")] {
+        let (_, page) = run(&cluster, async move |_| get(CONSOLE, target, "").await);
+        assert!(page.contains(expected) && page.contains("last known brokers and topics"), "{page}");
+    }
 }
 
 #[test]
@@ -222,10 +283,9 @@ fn overview_reports_a_voter_that_is_down() {
     const FINDING: &str = "Controllers are down or behind";
     for voter in 0..3 {
         let mut cluster = Cluster::new(23, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
-        cluster.brokers[0].set_properties(&HTTP);
-        cluster.start_missing();
+        start_with_console(&mut cluster, PORT, &[]);
         cluster.world.run_for(10 * SECOND);
-        let overview = |cluster: &Cluster| run(cluster, async |_| get("az1", "/", "").await.1);
+        let overview = |cluster: &Cluster| run(cluster, async |_| get(CONSOLE, "/", "").await.1);
         let page = overview(&cluster);
         assert!(page.contains("Healthy") && !page.contains(FINDING), "{page}");
         cluster.crash_controller(voter, Crash::PowerLoss);
@@ -281,74 +341,20 @@ fn hanging_transaction_degrades_the_cluster_whatever_its_timestamps() {
     let configs = [("transaction.max.timeout.ms", "20000"), ("transaction.partition.verification.enable", "false")];
     for (timestamp_skew_ms, late_after) in [(0, 50), (3_000_000, 50), (-3_000_000, 30)] {
         let mut cluster = new_cluster(&[&configs[..], &TRANSACTION_CONFIGS].concat());
-        cluster.start_missing();
-        cluster.world.run_for(3 * SECOND);
+        start_with_console(&mut cluster, PORT, &[]);
         cluster.client_machine.clock().jump_ms(timestamp_skew_ms);
         run(&cluster, async |kafka| {
             kafka.create_topic("orders", 1, 2, &[]).await;
             let mut producer = TxnClient::init(kafka, "app", TransactionVersion::V1, 20 * SECOND).await.unwrap();
             let delayed = producer.prepare(&("orders".to_owned(), 0), &["value".into()]).await.unwrap();
             producer.end(TxnResult::Abort).await.unwrap();
-            sakia_io::sleep(SECOND).await;
+            sleep(SECOND).await;
             producer.deliver(&delayed).await.unwrap();
         });
-        let is_reported = || run(&cluster, async |_| get("az1", "/", "").await.1.contains("hanging transactions"));
+        let is_reported = || run(&cluster, async |_| get(CONSOLE, "/", "").await.1.contains("hanging transactions"));
         cluster.world.run_for((late_after - 3) * SECOND);
         assert!(!is_reported(), "with a skew of {timestamp_skew_ms} ms");
         cluster.world.run_for(6 * SECOND);
         assert!(is_reported(), "with a skew of {timestamp_skew_ms} ms");
     }
-}
-
-fn user(name: &str) -> ForwardedClient {
-    ForwardedClient::new(Principal::user(name), [10, 0, 0, 1].into()).with_needs_authorizer(true)
-}
-
-/// Returns the error of the envelope, and whether its response contains the record.
-async fn send<R: Request>(peer: &PeerClient, user: &ForwardedClient, request: &R, version: i16) -> (ErrorCode, bool) {
-    let header = RequestHeader { api_key: R::KEY, api_version: version, correlation_id: 1, client_id: None };
-    let envelope = user.wrap(encode_request(&header, request).unwrap().slice(LENGTH_BYTES..)).unwrap();
-    let envelope = ConsoleEnvelopeRequest {
-        request_data: envelope.request_data,
-        request_principal: envelope.request_principal.unwrap(),
-        client_host_address: envelope.client_host_address,
-    };
-    let response = peer.call(&envelope, 0, 10 * SECOND).await.unwrap();
-    let has_record = String::from_utf8_lossy(&response.response_data.unwrap_or_default()).contains(RECORD);
-    (ErrorCode::from_wire(response.error_code), has_record)
-}
-
-#[test]
-fn envelope_needs_cluster_action_and_carries_only_authorized_reads() {
-    run(&start_secured(), async |_| {
-        let node = connect("broker").await;
-        let fetch = fetch_request(&["orders"]);
-        let root = user("ANONYMOUS");
-        assert_eq!(send(&node, &user("alice"), &fetch, 12).await, (ErrorCode::None, true));
-        assert_eq!(send(&node, &user("bob"), &fetch, 12).await, (ErrorCode::None, false));
-        let denied = (ErrorCode::ClusterAuthorizationFailed, false);
-        assert_eq!(send(&connect("bob").await, &user("alice"), &fetch, 12).await, denied);
-        let without_login = root.clone().with_needs_authorizer(false);
-        assert_eq!(send(&node, &without_login, &fetch, 12).await, (ErrorCode::SecurityDisabled, false));
-
-        let rejected = [
-            send(&node, &root, &FetchRequest { replica_id: 2, ..fetch.clone() }, 12).await,
-            send(&node, &root, &FetchRequest { session_epoch: 0, ..fetch.clone() }, 12).await,
-            send(&node, &root, &FetchRequest { session_id: 7, ..fetch.clone() }, 12).await,
-            send(&node, &root, &ListOffsetsRequest { replica_id: 2, ..Default::default() }, 7).await,
-            send(&node, &root, &MetadataRequest::default(), 12).await,
-            send(&node, &root, &DeleteGroupsRequest::default(), 2).await,
-            send(&node, &root, &ConsoleEnvelopeRequest::default(), 0).await,
-        ];
-        assert_eq!(rejected, [(ErrorCode::InvalidRequest, false); 7]);
-    });
-}
-
-#[test]
-fn broker_without_an_authorizer_rejects_a_console_that_has_one() {
-    let cluster = Cluster::started(23, &ClusterSpec::default());
-    run(&cluster, async |admin| {
-        let outcome = send(&admin.any_peer(), &user("alice"), &fetch_request(&["orders"]), 12).await;
-        assert_eq!(outcome, (ErrorCode::SecurityDisabled, false));
-    });
 }

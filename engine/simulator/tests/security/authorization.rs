@@ -50,7 +50,7 @@ use crate::workloads::producer;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
-const USERS_PORT: u16 = 9094;
+pub const USERS_PORT: u16 = 9094;
 const DENIALS_METRIC: &str = "sakia_authorization_denials_total";
 const DENIED: i16 = ErrorCode::TopicAuthorizationFailed.code();
 
@@ -208,8 +208,7 @@ fn metrics_need_describe_on_the_cluster_and_hide_other_topics() {
         sleep(2 * SECOND).await;
         add_acls(&admin, "alice", &[(Allow, Describe, Topic, "orders")]).await;
         let alice = connect("alice").await;
-        let request = DescribeMetricsRequest::default();
-        let request = DescribeMetricsRequest { name_prefixes: None, ..request };
+        let request = DescribeMetricsRequest { name_prefixes: None };
         let denied = call(&alice, &request, 0).await;
         assert_eq!((denied.error_code, denied.page.len()), (ErrorCode::ClusterAuthorizationFailed.code(), 0));
         add_acls(&admin, "alice", &[(Allow, Describe, ResourceType::Cluster, CLUSTER_NAME)]).await;

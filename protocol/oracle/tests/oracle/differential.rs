@@ -34,12 +34,10 @@ const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 22] = [
     (ApiKey::MovePartition, 0),
     (ApiKey::DescribeMetrics, 0),
     (ApiKey::DescribeReplicas, 0),
-    (ApiKey::ConsoleEnvelope, 0),
     (ApiKey::Relay, 0),
     (ApiKey::MirrorAppend, 0),
     (ApiKey::MirrorHeartbeat, 0),
     (ApiKey::DescribeLag, 0),
-    (ApiKey::DescribeGroupLag, 0),
 ];
 
 fn theirs(key: i16, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, String> {

@@ -26,7 +26,7 @@ const KEY_LINES_MAX: usize = 256;
 /// Matches the end of a name under which a secret is stored.
 const SECRET_NAME: &str = concat!(
     r"(?:(?:passw(?:or)?d|passphrase|secret)[\w.-]*|pwd|[._-]pass|token|credentials?|signature|authorization",
-    r"|cookie|assertion|jaas[._]config|key[._]pem|connection[._-]?string",
+    r"|cookie|assertion|jaas[._]config|key[._]pem|connection[._-]?string|user[._]info",
     r"|(?:access|account|api|auth|customer|encryption|keystore|private|sas|shared|signing)[._-]?key(?:[._-]?id)?)"
 );
 
@@ -53,6 +53,7 @@ const RULES: [(&str, &[&str], &str); 8] = [
             "jaas",
             "key",
             "string",
+            "user",
         ],
         r#"((?:^|[^?&\w.%-])[\w.-]*NAME\\*["']?\s*[=:]\s*|--[\w-]*NAME\s+|<[\w.-]*NAME>)\S.*"#,
     ),
@@ -227,11 +228,13 @@ mod tests {
             ("sasl.jaas.config", "M required username=\"visible\" password=\"second one\" user_bob='third-one';"),
             ("some.url", "https://me:fourth-one@host"),
             ("AWS_SESSION_TOKEN", "fifth-one"),
+            ("schema.registry.basic.auth.user.info", "me:sixth"),
         ];
         redactor.learn(configs.map(|(key, value)| (key.to_owned(), value.to_owned())));
         let mut redacted = Redactions::new();
-        let text = redactor.redact_text("visible first-one second one third-one fourth-one fifth-one", &mut redacted);
-        assert_eq!((text, redacted["known_secret"]), (format!("visible{}", " [redacted]".repeat(5)), 5));
+        let text = "visible first-one second one third-one fourth-one fifth-one me:sixth";
+        let text = redactor.redact_text(text, &mut redacted);
+        assert_eq!((text, redacted["known_secret"]), (format!("visible{}", " [redacted]".repeat(6)), 6));
     }
 
     #[test]

@@ -37,15 +37,17 @@ const BOOTSTRAP_VARIABLE: &str = "SAKIA_BOOTSTRAP_SERVER";
 const DEFAULT_BOOTSTRAP_SERVERS: &str = "127.0.0.1:9092,127.0.0.1:9192";
 
 /// The client properties that the commands read. An entry that ends with a dot is a prefix.
-const CLIENT_KEYS: [&str; 10] = [
+const CLIENT_KEYS: [&str; 12] = [
     BOOTSTRAP_SERVERS,
     "client.id",
     "config.providers",
     "config.providers.",
+    "console.",
     "enable.ssl.certificate.verification",
     Scraper::TOKEN_KEY,
     "http.ssl.",
     "sasl.",
+    "schema.registry.",
     "security.protocol",
     "ssl.",
 ];
@@ -56,7 +58,7 @@ pub struct ConnectionArgs {
     #[command(flatten)]
     client: ClientArgs,
     #[command(flatten)]
-    pub(crate) output: OutputArgs,
+    pub output: OutputArgs,
     /// Resolved once, so that all connections share the loaded stores and an OAUTHBEARER token.
     #[arg(skip)]
     bootstrap: OnceLock<Bootstrap>,
@@ -68,7 +70,11 @@ impl ConnectionArgs {
         Ok(self.bootstrap()?.connect()?)
     }
 
-    pub(crate) fn bootstrap(&self) -> Result<&Bootstrap, CliError> {
+    /// Returns the addresses and the connector.
+    ///
+    /// # Errors
+    /// Fails if the client properties cannot be read or are invalid.
+    pub fn bootstrap(&self) -> Result<&Bootstrap, CliError> {
         if let Some(bootstrap) = self.bootstrap.get() {
             return Ok(bootstrap);
         }
@@ -77,7 +83,10 @@ impl ConnectionArgs {
     }
 
     /// Returns the client properties from all sources, including their secrets.
-    pub(crate) fn client_properties(&self) -> Result<Properties, CliError> {
+    ///
+    /// # Errors
+    /// Fails if a file or a placeholder cannot be read.
+    pub fn client_properties(&self) -> Result<Properties, CliError> {
         self.client.properties(&ProfileStore::from_environment(), bootstrap_variable(), &[])
     }
 
@@ -195,6 +204,10 @@ fn merge(mut file: Properties, overrides: Properties) -> Properties {
     // The credentials in a JAAS configuration would take precedence over these keys.
     if overrides.contains_key("sasl.username") || overrides.contains_key("sasl.password") {
         file.remove("sasl.jaas.config");
+    }
+    // The credentials for one schema registry must not be sent to another.
+    if overrides.get("schema.registry.url").is_some_and(|url| file.get("schema.registry.url") != Some(url)) {
+        file.remove("schema.registry.basic.auth.user.info");
     }
     file.into_iter().chain(overrides).filter(|(key, _)| is_client_key(key)).collect()
 }

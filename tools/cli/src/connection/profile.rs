@@ -238,6 +238,9 @@ fn show(profiles: &ProfileStore, name: Option<String>, output: &OutputArgs) -> R
 }
 
 fn is_secret(key: &str, value: &str) -> bool {
+    if key == "schema.registry.url" {
+        return value.contains(['@', '?']);
+    }
     let is_public = PUBLIC_KEYS.contains(&key) || key.ends_with(".location") || key.ends_with(".class");
     !is_public && sakia_config::is_sensitive(key, value)
 }
@@ -267,6 +270,8 @@ mod tests {
             assert!(is_secret(key, "value"), "{key}");
         }
         assert!(is_secret("sasl.oauthbearer.token.endpoint.url", "https://client:secret@idp/token"));
+        assert!(is_secret("schema.registry.basic.auth.user.info", "user:password"));
+        assert!(is_secret("schema.registry.url", "https://u:p@r") && !is_secret("schema.registry.url", "https://r"));
         assert!(!is_secret("ssl.truststore.type", "PEM") && !is_secret("ssl.ca.location", "/ca.pem"));
     }
 }

@@ -14,9 +14,11 @@ use clap::Args;
 use sakia_admin::format::quantity;
 use sakia_admin::parse;
 use sakia_bench::interrupt::watch_signals;
-use sakia_client::{ClusterClient, Consumer, ConsumerEnd, Isolation, PartitionOffsets, partition_name};
+use sakia_client::{ClusterClient, Consumer, ConsumerEnd, Isolation, PartitionOffsets, TopicPartition, partition_name};
+use sakia_protocol::batch::PlacedRecord;
+use sakia_schemas::{SchemaDecoder, SchemaRegistryConfig};
 
-use super::record_format::{RecordFormat, parse_separator};
+use super::record_format::{DecodedRecord, RecordFormat, parse_separator};
 use super::template::{self, Template};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
@@ -34,6 +36,9 @@ Examples:
 
   # Choose the fields of each line.
   sakia topic consume orders --format '%p:%o %k=%s\\n'
+
+  # Print Avro, Protobuf and JSON Schema records as JSON.
+  sakia topic consume orders -X schema.registry.url=http://registry:8081
 
   # Save the committed records of the last hour.
   sakia topic consume orders --from 1h --read-committed --json > orders.jsonl
@@ -116,8 +121,43 @@ impl<'a> GroupOffsets<'a> {
     }
 }
 
+/// Decodes keys and values with the schema registry of the client properties, if they name one.
+struct RecordDecoder {
+    schemas: Option<SchemaDecoder>,
+    has_warned: bool,
+}
+
+impl RecordDecoder {
+    fn new(connection: &ConnectionArgs) -> Result<Self, CliError> {
+        let config = SchemaRegistryConfig::from_properties(&connection.client_properties()?);
+        let config = config.map_err(|error| CliError::invalid(error.to_string()))?;
+        Ok(Self { schemas: config.map(SchemaDecoder::new), has_warned: false })
+    }
+
+    fn decode(&mut self, partition: &TopicPartition, placed: &PlacedRecord<'_>) -> DecodedRecord {
+        let mut decode = |bytes: Option<&[u8]>| match self.schemas.as_ref()?.decode(bytes?)? {
+            Ok(decoded) => Some(decoded.json),
+            Err(error) => {
+                if !self.has_warned {
+                    self.has_warned = true;
+                    eprintln!(
+                        "warning: cannot decode offset {} of {}: {}. Such records are printed as they are, without \
+                         further warnings",
+                        placed.offset,
+                        partition_name(partition),
+                        output::printable(&error.to_string())
+                    );
+                }
+                None
+            }
+        };
+        DecodedRecord { key: decode(placed.record.key), value: decode(placed.record.value) }
+    }
+}
+
 pub(super) fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, args.timeout)?;
+    let mut decoder = RecordDecoder::new(&args.connection)?;
     let isolation = if args.read_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
     let partitions = args.partitions.select(&mut cluster, &args.topics)?;
     let mut group = args.group.as_deref().map(|group| GroupOffsets::load(&mut cluster, group)).transpose()?;
@@ -158,7 +198,7 @@ pub(super) fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     while result.is_ok() && wanted > 0 && consumer.remaining() != Some(0) && !interrupt.load(Ordering::Relaxed) {
         let mut written = Ok(());
         result = consumer.poll(|partition, record| {
-            written = format.write(&mut out, partition, record);
+            written = format.write(&mut out, partition, record, &decoder.decode(partition, record));
             wanted -= 1;
             let is_done = written.is_err() || wanted == 0 || interrupt.load(Ordering::Relaxed);
             if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -3,6 +3,7 @@
 //! A JSON line has the fields `topic`, `partition`, `offset`, `timestamp` (milliseconds), `key`, `value` and `headers`,
 //! which is a list of objects with a `key` and a `value`. Keys and values are strings if they are valid UTF-8, and
 //! otherwise objects of the form `{"base64": "…"}`. Reading such a line restores every byte.
+//! The fields `key_json` and `value_json` are added for what a schema has decoded, and are ignored when reading.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -11,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sakia_client::{ProducerRecord, TopicPartition};
 use sakia_protocol::batch::{NO_TIMESTAMP_MS, PlacedRecord};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::template::Template;
@@ -79,6 +81,10 @@ struct JsonRecord<'a> {
     value: Option<JsonBytes<'a>>,
     #[serde(default)]
     headers: Vec<JsonHeader<'a>>,
+    #[serde(default, skip_serializing, rename = "key_json")]
+    _key_json: IgnoredAny,
+    #[serde(default, skip_serializing, rename = "value_json")]
+    _value_json: IgnoredAny,
 }
 
 /// Parses a JSON line. The topic and the offset are ignored, and the timestamp defaults to `now_ms`.
@@ -117,6 +123,13 @@ pub(super) fn parse_separator(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("must not be empty") } else { Ok(text.replace("\\t", "\t")) }
 }
 
+/// The key and the value of a record as JSON, if a schema has decoded them.
+#[derive(Default)]
+pub(super) struct DecodedRecord {
+    pub(super) key: Option<Vec<u8>>,
+    pub(super) value: Option<Vec<u8>>,
+}
+
 /// How `topic consume` prints a record.
 pub(super) enum RecordFormat {
     Text {
@@ -134,14 +147,18 @@ impl RecordFormat {
         out: &mut impl Write,
         partition: &TopicPartition,
         placed: &PlacedRecord<'_>,
+        decoded: &DecodedRecord,
     ) -> io::Result<()> {
+        let mut shown = *placed;
+        shown.record.key = decoded.key.as_deref().or(placed.record.key);
+        shown.record.value = decoded.value.as_deref().or(placed.record.value);
         match self {
             Self::Text { template, is_raw: true } => {
-                return template.write(out, partition, placed, |out, bytes| out.write_all(bytes));
+                return template.write(out, partition, &shown, |out, bytes| out.write_all(bytes));
             }
-            Self::Text { template, is_raw: false } => return template.write(out, partition, placed, write_escaped),
-            Self::Metadata => write_metadata(out, partition, placed)?,
-            Self::Json => write_json(out, partition, placed)?,
+            Self::Text { template, is_raw: false } => return template.write(out, partition, &shown, write_escaped),
+            Self::Metadata => write_metadata(out, partition, &shown)?,
+            Self::Json => write_json(out, partition, placed, decoded)?,
         }
         out.write_all(b"\n")
     }
@@ -201,7 +218,12 @@ impl serde_json::ser::Formatter for TerminalSafeFormatter {
     }
 }
 
-fn write_json(out: &mut impl Write, (topic, index): &TopicPartition, placed: &PlacedRecord<'_>) -> io::Result<()> {
+fn write_json(
+    out: &mut impl Write,
+    (topic, index): &TopicPartition,
+    placed: &PlacedRecord<'_>,
+    decoded: &DecodedRecord,
+) -> io::Result<()> {
     let headers = placed.record.headers.into_iter();
     let headers =
         headers.map(|header| JsonHeader { key: JsonBytes::new(header.key), value: header.value.map(JsonBytes::new) });
@@ -213,8 +235,23 @@ fn write_json(out: &mut impl Write, (topic, index): &TopicPartition, placed: &Pl
         key: placed.record.key.map(JsonBytes::new),
         value: placed.record.value.map(JsonBytes::new),
         headers: headers.collect(),
+        _key_json: IgnoredAny,
+        _value_json: IgnoredAny,
     };
-    Ok(record.serialize(&mut serde_json::Serializer::with_formatter(out, TerminalSafeFormatter))?)
+    let mut line = Vec::new();
+    record.serialize(&mut serde_json::Serializer::with_formatter(&mut line, TerminalSafeFormatter))?;
+    // The decoded fields are inserted as text, which preserves the order of their members and all digits.
+    out.write_all(line.strip_suffix(b"}").expect("a record is a JSON object"))?;
+    for (name, json) in [("key_json", &decoded.key), ("value_json", &decoded.value)] {
+        let Some(json) = json else { continue };
+        write!(out, ",\"{name}\":")?;
+        // In valid JSON, tabs and line breaks occur only between tokens, and other control characters only in strings.
+        write_replacing(out, &String::from_utf8_lossy(json), |character| match character {
+            '\t' | '\n' | '\r' => String::new(),
+            _ => format!("\\u{:04x}", u32::from(character)),
+        })?;
+    }
+    out.write_all(b"}")
 }
 
 #[cfg(test)]
@@ -226,10 +263,14 @@ mod tests {
     const HOSTILE: &[u8] = b"a\tb\n\x1b[2J\xc2\x9b\x7f\xc3\xa9";
 
     fn line(format: &RecordFormat, record: NewRecord<'_>) -> String {
+        decoded_line(format, record, &DecodedRecord::default())
+    }
+
+    fn decoded_line(format: &RecordFormat, record: NewRecord<'_>, decoded: &DecodedRecord) -> String {
         let mut builder = BatchBuilder::new(Compression::None);
         let mut out = Vec::new();
         builder.push(record);
-        let write = |placed: PlacedRecord<'_>| format.write(&mut out, &("t".to_owned(), 2), &placed).unwrap();
+        let write = |placed: PlacedRecord<'_>| format.write(&mut out, &("t".to_owned(), 2), &placed, decoded).unwrap();
         for_each_record(builder.build().bytes(), usize::MAX, write).unwrap();
         String::from_utf8(out).unwrap()
     }
@@ -247,6 +288,17 @@ mod tests {
             let expected = ProducerRecord { partition: Some(2), timestamp_ms: -1, key, value, headers };
             assert_eq!(parse_json(text.as_bytes(), 7).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn decoded_value_replaces_text_and_is_added_to_json() {
+        let record = NewRecord { key: Some(&b"k"[..]), value: Some(&b"\xff"[..]), ..NewRecord::default() };
+        let decoded = DecodedRecord { key: None, value: Some("{\"b\":\n\"\u{9b}\"}".into()) };
+        let text = RecordFormat::Text { template: Template::line(Some("=")), is_raw: false };
+        assert_eq!(decoded_line(&text, record, &decoded), "k={\"b\":\\n\"\\u{9b}\"}\n");
+        let json = decoded_line(&RecordFormat::Json, record, &decoded);
+        assert!(json.trim_end().ends_with(r#","value_json":{"b":"\u009b"}}"#), "{json}");
+        assert_eq!(parse_json(json.as_bytes(), 0).unwrap().value.unwrap(), b"\xff");
     }
 
     #[test]

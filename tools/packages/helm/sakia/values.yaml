@@ -37,10 +37,9 @@ listeners:
   internal: PLAINTEXT
   controller: PLAINTEXT
 
-# The listener of the console, the metrics and the probes. It serves HTTPS if `config` has a key below `http.ssl.`.
+# The nodes' listener for the metrics and the probes. It serves HTTPS if `config` has a key below `http.ssl.`.
 # Without a token, a scraper must use the IP address of a pod, as the ServiceMonitors do, or a name that
-# `http.allowed.hosts` in `config` lists. The console then shows records only with
-# `http.console.anonymous.records.enable`.
+# `http.allowed.hosts` in `config` lists.
 http:
   # The name of a Secret whose key `token` becomes `http.auth.token`.
   tokenSecret: ""
@@ -111,6 +110,24 @@ controllers:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+
+# The web console, which docs/CONSOLE.md describes. It is a client of `listeners.client`, so it must be able to reach
+# `brokers.advertisedHost`. With the default values, it has no login and shows no records.
+console:
+  enabled: true
+  # The console's keys and Kafka's client properties. The chart sets the addresses and `security.protocol`. Add the
+  # keys of TLS and SASL, and refer to a secret with ${dir:/etc/sakia/secrets/SECRET:KEY}.
+  config: {}
+  # The names of Secrets that the console mounts at /etc/sakia/secrets/NAME. Do not give it the keys of the nodes.
+  secrets: []
+  # The limit includes the process that decodes records.
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
 
 # RollingUpdate restarts one pod of every zone at the same time, which takes partitions and the controller quorum
 # offline. With OnDelete, an upgrade restarts nothing, and tools/packages/helm/restart.sh restarts one pod at a time.

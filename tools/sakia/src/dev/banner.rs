@@ -34,11 +34,12 @@ pub(super) fn text(
     for (member, pid) in pids {
         let zone = or_none(member.zone());
         let port = layout.port(*member);
-        let page = match layout.http_port(*member) {
-            Some(port) if layout.is_secure => format!("https://127.0.0.1:{port}/"),
-            Some(port) => format!("http://127.0.0.1:{port}/"),
-            None => format!("http://127.0.0.1:{port}/_ledger"),
+        let path = match member {
+            ClusterProcess::Bucket => "/_ledger",
+            ClusterProcess::Controller | ClusterProcess::Broker(_) => "/metrics",
+            ClusterProcess::Console => "/",
         };
+        let page = layout.http_origin(*member) + path;
         let _ = writeln!(out, "{:<13} {zone:<4} port {port:<6} pid {pid:<8} kill -9 {pid:<8} {page}", member.name());
     }
     out.push_str(&if layout.is_secure { secure_examples(layout) } else { plaintext_examples(layout) });
@@ -61,6 +62,7 @@ pub(super) fn to_json(layout: &Layout, pids: &[(ClusterProcess, u32)]) -> Value 
     json!({
         "event": "ready",
         "bootstrap_servers": layout.bootstrap_servers(),
+        "console_url": layout.http_origin(ClusterProcess::Console) + "/",
         "data_dir": layout.data.display().to_string(),
         "secrets_dir": layout.is_secure.then(|| layout.secure_dir().display().to_string()),
         "processes": pids.iter().map(process).collect::<Value>(),
@@ -71,9 +73,9 @@ fn plaintext_examples(layout: &Layout) -> String {
     let first = layout.address(ClusterProcess::Broker(1));
     let second = layout.address(ClusterProcess::Broker(2));
     let sakia = own_path();
-    let http_port = layout.http_port(ClusterProcess::Broker(1)).expect("a broker has an HTTP port");
+    let console = layout.http_origin(ClusterProcess::Console);
     format!(
-        "console   http://127.0.0.1:{http_port}/
+        "console   {console}/
 
 try these in another terminal:
   echo 'hello from Sakia' | {sakia} topic produce hello --create -b {first},{second}
@@ -93,11 +95,12 @@ fn secure_examples(layout: &Layout) -> String {
         [format!("{ADMIN}.properties"), format!("{APP}.properties"), format!("{APP}.kcat.conf"), CURL_FILE.into()];
     let [admin, app, kcat, curl] = files.map(|file| quote(&secure::path(layout, &file)));
     let sakia = own_path();
-    let http_port = layout.http_port(ClusterProcess::Broker(1)).expect("a broker has an HTTP port");
+    let console = layout.http_origin(ClusterProcess::Console);
+    let broker = layout.http_origin(ClusterProcess::Broker(1));
     format!(
         "users     {ADMIN} may do everything; {APP} may write and read the topics that begin with `{APP_TOPIC_PREFIX}`
 secrets   {}
-console   https://127.0.0.1:{http_port}/  (accept its certificate; log in as {ADMIN} with the secret {ADMIN}.password)
+console   {console}/  (accept its certificate; log in as {ADMIN} with the secret {ADMIN}.password)
 
 try these in another terminal:
   echo 'hello from Sakia' | {sakia} topic produce hello --create --command-config {app}
@@ -106,7 +109,7 @@ try these in another terminal:
   kafka-console-consumer.sh --bootstrap-server {first} --command-config {app} --topic hello --from-beginning
   {sakia} profile create dev --command-config {admin} --replace
   {sakia} acl list --profile dev
-  curl -K {curl} https://127.0.0.1:{http_port}/metrics
+  curl -K {curl} {broker}/metrics
 ",
         dir.display()
     )
@@ -162,9 +165,8 @@ mod tests {
             Layout { data: "/d".into(), port_base: PORT_BASE, partitions: 3, is_secure: false, load_rate: None };
         let round_trip = RoundTrip { put: Duration::from_micros(5_449), get: Duration::from_micros(4_050) };
         let text = text(&layout, "", "s3", &[(ClusterProcess::Bucket, 7), (ClusterProcess::Broker(1), 8)], round_trip);
-        for part in
-            ["PUT 5.45 ms + GET 4.05 ms for 400 KB", "kill -9 8", "9000/_ledger", "127.0.0.1:9644/", "topic consume"]
-        {
+        let pages = ["9000/_ledger", "9645/metrics", "127.0.0.1:9644/\n"];
+        for part in ["PUT 5.45 ms + GET 4.05 ms for 400 KB", "kill -9 8", "topic consume"].into_iter().chain(pages) {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
         assert!(text.ends_with("\nready\n"));

@@ -41,7 +41,12 @@ impl Process {
                 command.args(["--port", &layout.port(member).to_string()]);
                 command.args(args.store.bucket_options());
             }
-            _ => {
+            ClusterProcess::Console => {
+                command.arg("console").arg("--command-config").arg(layout.properties_file(member));
+                command.args(["--bootstrap-server", &layout.bootstrap_servers()]);
+                command.args(["--listen", &layout.address(member).to_string()]);
+            }
+            ClusterProcess::Controller | ClusterProcess::Broker(_) => {
                 command.arg("server").arg("--config").arg(layout.properties_file(member));
             }
         }

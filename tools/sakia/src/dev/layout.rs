@@ -2,10 +2,11 @@
 //!
 //! | process | node.id | zone | Kafka | controller | HTTP |
 //! | --- | --- | --- | --- | --- | --- |
-//! | broker | 1 | az1 | 9092 | | 9644 |
-//! | broker | 2 | az2 | 9192 | | 9744 |
-//! | controller | 3 | az3 | | 9093 | 9844 |
+//! | broker | 1 | az1 | 9092 | | 9645 |
+//! | broker | 2 | az2 | 9192 | | 9745 |
+//! | controller | 3 | az3 | | 9093 | 9845 |
 //! | bucket | | | | | 9000 |
+//! | console | | | | | 9644 |
 //!
 //! With `--secure`, the brokers also listen for each other on 9094 and 9194.
 //!
@@ -22,7 +23,7 @@ pub(super) const ACCESS_KEY: &str = "sakia";
 pub(super) const SECRET_KEY: &str = "sakia-secret";
 pub(super) const PORT_BASE: u16 = 9000;
 /// The offset of the highest port from the base port.
-pub(super) const PORT_SPAN: u16 = 844;
+pub(super) const PORT_SPAN: u16 = 845;
 /// The offset of a secured broker's inter-broker port from its client port.
 const INTERNAL_PORT_OFFSET: u16 = 2;
 
@@ -31,11 +32,12 @@ pub(super) enum ClusterProcess {
     Bucket,
     Controller,
     Broker(u16),
+    Console,
 }
 
 impl ClusterProcess {
     /// All processes in startup order. They stop in reverse order.
-    pub(super) const ALL: [Self; 4] = [Self::Bucket, Self::Controller, Self::Broker(1), Self::Broker(2)];
+    pub(super) const ALL: [Self; 5] = [Self::Bucket, Self::Controller, Self::Broker(1), Self::Broker(2), Self::Console];
     pub(super) const BROKERS: [Self; 2] = [Self::Broker(1), Self::Broker(2)];
 
     pub(super) fn of_node(node: u16) -> Option<Self> {
@@ -48,7 +50,7 @@ impl ClusterProcess {
 
     pub(super) fn node(self) -> Option<u16> {
         match self {
-            Self::Bucket => None,
+            Self::Bucket | Self::Console => None,
             Self::Controller => Some(3),
             Self::Broker(node) => Some(node),
         }
@@ -64,6 +66,7 @@ impl ClusterProcess {
             Self::Bucket => "bucket".to_owned(),
             Self::Controller => "controller-3".to_owned(),
             Self::Broker(node) => format!("broker-{node}"),
+            Self::Console => "console".to_owned(),
         }
     }
 
@@ -90,12 +93,14 @@ impl Layout {
             ClusterProcess::Bucket => 0,
             ClusterProcess::Controller => 93,
             ClusterProcess::Broker(node) => 92 + 100 * (node - 1),
+            ClusterProcess::Console => 644,
         };
         self.port_base + offset
     }
 
+    /// Returns the port of a node's metrics and probes.
     pub(super) fn http_port(&self, member: ClusterProcess) -> Option<u16> {
-        member.node().map(|node| self.port_base + 644 + 100 * (node - 1))
+        member.node().map(|node| self.port_base + 645 + 100 * (node - 1))
     }
 
     pub(super) fn address(&self, member: ClusterProcess) -> BrokerAddress {
@@ -110,6 +115,12 @@ impl Layout {
 
     pub(super) fn bootstrap_servers(&self) -> String {
         format!("{},{}", self.address(ClusterProcess::Broker(1)), self.address(ClusterProcess::Broker(2)))
+    }
+
+    /// Returns the URL of a process's HTTP listener, without a path.
+    pub(super) fn http_origin(&self, member: ClusterProcess) -> String {
+        let scheme = if self.is_secure && member != ClusterProcess::Bucket { "https" } else { "http" };
+        format!("{scheme}://127.0.0.1:{}", self.http_port(member).unwrap_or(self.port(member)))
     }
 
     pub(super) fn secure_dir(&self) -> PathBuf {
@@ -141,7 +152,7 @@ impl Layout {
         format!("s3://sakia-wal/dev?endpoint=http://127.0.0.1:{port}&region=us-east-1&path-style=true")
     }
 
-    /// Returns the config of a broker or controller. The bucket has none.
+    /// Returns the config of a broker or controller. The other processes are not nodes.
     pub(super) fn properties(&self, member: ClusterProcess) -> Option<Properties> {
         let node = member.node()?;
         let (role, role_name, listener) = match member {
@@ -226,7 +237,7 @@ mod tests {
     fn default_ports_are_the_conventional_ones() {
         let layout = layout();
         let ports = ClusterProcess::ALL.map(|member| (layout.port(member), layout.http_port(member)));
-        assert_eq!(ports, [(9000, None), (9093, Some(9844)), (9092, Some(9644)), (9192, Some(9744))]);
+        assert_eq!(ports, [(9000, None), (9093, Some(9845)), (9092, Some(9645)), (9192, Some(9745)), (9644, None)]);
         let highest = ports.into_iter().filter_map(|(_, http)| http).max();
         assert_eq!(highest, Some(PORT_BASE + PORT_SPAN));
     }

@@ -14,7 +14,7 @@ mod secure;
 
 use std::fs::{File, TryLockError};
 use std::io::Write as _;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -45,6 +45,8 @@ const OTHER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for the kernel to release the ports of a killed process.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The overrides whose keys begin with one of these belong to the console, and all others to the nodes.
+const CONSOLE_KEY_PREFIXES: [&str; 2] = ["console.", "schema.registry."];
 
 const EXAMPLES: &str = "\
 Every record passes through the bucket, as in KIP-1176, even where direct replication would be cheaper or faster.
@@ -94,10 +96,10 @@ pub(crate) struct DevArgs {
     memory: Option<String>,
     #[command(flatten)]
     store: ProfileArgs,
-    /// Port of the bucket; the brokers and the controller use fixed offsets from it, up to PORT+844
+    /// Port of the bucket; the nodes and the console use fixed offsets from it, up to PORT+845
     #[arg(long, value_name = "PORT", default_value_t = PORT_BASE, value_parser = clap::value_parser!(u16).range(1024..=i64::from(u16::MAX - PORT_SPAN)))]
     port_base: u16,
-    /// Override a config of the controller and the brokers for this run; may be repeated
+    /// Override a config of the nodes, or of the console (console.*, schema.registry.*), for this run; may be repeated
     #[arg(long = "override", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
     #[command(flatten)]
@@ -138,6 +140,7 @@ fn run_cluster(layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
         files.push((layout.properties_file(member), texts));
     }
 
+    let console_overrides = console_overrides(args)?;
     let shards = check_brokers(layout, args)?;
     if layout.load_rate.is_some() {
         sakia_bench::load::check_io_uring().map_err(|error| CliError::invalid(format!("--load: {error}")))?;
@@ -166,9 +169,12 @@ fn run_cluster(layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
         }
         private_file::write(&path, &properties::to_text(&texts))?;
     }
+    let mut console = credentials.as_ref().map(|it| it.console_properties(layout)).unwrap_or_default();
+    console.extend(console_overrides);
+    private_file::write(&layout.properties_file(ClusterProcess::Console), &properties::to_text(&console))?;
     let (sender, events) = mpsc::channel();
     stop::on_signal(sender, || StopEvent::Stop).map_err(CliError::failed)?;
-    let text = "starting a bucket, a controller in az3 and brokers in az1 and az2\n";
+    let text = "starting a bucket, a controller in az3, brokers in az1 and az2, and the console\n";
     print_event(args.output.format(), &json!({ "event": "starting" }), text)?;
     let mut processes = Vec::new();
     let result = start_and_monitor(&mut processes, layout, args, &shards, credentials.as_ref(), &events);
@@ -186,23 +192,32 @@ fn start_and_monitor(
     credentials: Option<&Credentials>,
     events: &Receiver<StopEvent>,
 ) -> Result<(), CliError> {
-    for member in ClusterProcess::ALL {
+    for member in ClusterProcess::ALL.into_iter().filter(|member| *member != ClusterProcess::Console) {
         processes.push(Process::start(member, layout, args)?);
     }
-    if !wait_until_ready(processes, layout, events)? {
+    let connector = secure::node_connector(layout)?;
+    let sees_all_brokers = |broker| live_brokers(&connector, layout, broker) == Some(ClusterProcess::BROKERS.len());
+    if !wait_until_ready(processes, layout, events, &ClusterProcess::BROKERS, sees_all_brokers)? {
         return Ok(());
     }
     if let Some(credentials) = credentials {
         credentials.create_users(layout)?;
+    }
+    // The console starts last, because it logs in as one of those users.
+    processes.push(Process::start(ClusterProcess::Console, layout, args)?);
+    let is_listening = |member| TcpStream::connect((Ipv4Addr::LOCALHOST, layout.port(member))).is_ok();
+    if !wait_until_ready(processes, layout, events, &[ClusterProcess::Console], is_listening)? {
+        return Ok(());
     }
     let round_trip = round_trip::measure(&layout.storage_url())?;
     // The load stops when this function returns, while the brokers are still running.
     let _load = layout.load_rate.map(|rate| BackgroundLoad::start(layout, rate, args.output.format())).transpose()?;
     let pids: Vec<(ClusterProcess, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();
     // A limit on locked memory can admit the ring of this process, but not those of all nodes.
+    let mut nodes = processes.iter().filter(|process| process.member.node().is_some());
     let fallback_cause = sakia_io::fallback_cause()
         .map(ToString::to_string)
-        .or_else(|| processes.iter().find_map(|process| process.fallback_cause(layout)));
+        .or_else(|| nodes.find_map(|process| process.fallback_cause(layout)));
     let driver = if fallback_cause.is_some() { DriverKind::Epoll } else { sakia_io::driver_in_use() };
     let io = banner::describe_io(driver, fallback_cause.as_deref(), shards);
     let mut json = banner::to_json(layout, &pids);
@@ -235,7 +250,24 @@ fn with_options(mut texts: Properties, args: &DevArgs) -> Result<Properties, Cli
     }
     texts.insert("remote.wal.price.list".to_owned(), args.store.store_name().to_owned());
     properties::add_overrides(&mut texts, &args.overrides)?;
+    texts.retain(|key, _| !is_console_key(key));
     Ok(texts)
+}
+
+fn console_overrides(args: &DevArgs) -> Result<Properties, CliError> {
+    let mut texts = Properties::new();
+    properties::add_overrides(&mut texts, &args.overrides)?;
+    texts.retain(|key, _| is_console_key(key));
+    if texts.contains_key("console.listen") {
+        return Err(CliError::invalid(
+            "console.listen cannot be overridden; --port-base moves all ports of this cluster",
+        ));
+    }
+    Ok(texts)
+}
+
+fn is_console_key(key: &str) -> bool {
+    CONSOLE_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// Checks that the brokers' I/O driver and shards can run on this machine, and describes the shards for the banner.
@@ -249,16 +281,17 @@ fn check_brokers(layout: &Layout, args: &DevArgs) -> Result<String, CliError> {
     Ok(banner::describe_shards(config.shards, &cpus))
 }
 
-/// Waits until each broker reports both brokers as alive. Returns `false` if the user stops the command first,
-/// and fails if a process exits.
+/// Waits until all `members` are ready. Returns `false` if the user stops the command first, and fails if a process
+/// exits.
 fn wait_until_ready(
     processes: &mut [Process],
     layout: &Layout,
     events: &Receiver<StopEvent>,
+    members: &[ClusterProcess],
+    is_ready: impl Fn(ClusterProcess) -> bool,
 ) -> Result<bool, CliError> {
     let deadline = Instant::now() + READY_TIMEOUT;
-    let mut missing = ClusterProcess::BROKERS.to_vec();
-    let connector = secure::node_connector(layout)?;
+    let mut missing = members.to_vec();
     while !missing.is_empty() {
         if events.recv_timeout(POLL_INTERVAL) == Ok(StopEvent::Stop) {
             return Ok(false);
@@ -266,7 +299,7 @@ fn wait_until_ready(
         for process in processes.iter_mut() {
             ensure_running(process, layout)?;
         }
-        missing.retain(|broker| live_brokers(&connector, layout, *broker) != Some(ClusterProcess::BROKERS.len()));
+        missing.retain(|member| !is_ready(*member));
         if Instant::now() > deadline {
             let names: Vec<String> = missing.iter().map(|member| member.name()).collect();
             let names = names.join(" and ");
@@ -313,11 +346,12 @@ fn watch(
     Ok(())
 }
 
-/// Stops the brokers while the controller and the bucket are still available, and then stops those two.
+/// Stops the console and the brokers while the controller and the bucket are still available, and then those two.
 fn stop_all(processes: &mut [Process], layout: &Layout, format: OutputFormat) -> Result<(), CliError> {
     let _ = print_event(format, &json!({ "event": "stopping" }), "\nstopping\n");
     let brokers_until = Instant::now() + BROKER_SHUTDOWN_TIMEOUT;
-    let mut late = stop_selected(processes, |process| process.member.is_broker(), BROKER_SHUTDOWN_TIMEOUT);
+    let stops_first = |process: &Process| matches!(process.member, ClusterProcess::Console | ClusterProcess::Broker(_));
+    let mut late = stop_selected(processes, stops_first, BROKER_SHUTDOWN_TIMEOUT);
     // Processes that a second terminal has restarted stop on their own, and their ports show when.
     wait_for_ports(layout, &ClusterProcess::BROKERS, brokers_until);
     for member in [ClusterProcess::Controller, ClusterProcess::Bucket] {

@@ -17,7 +17,7 @@ use sakia_cli::private_file;
 use sakia_cli::prompt::generate_password;
 use sakia_cli::properties::{Properties, to_text};
 use sakia_client::{Connector, Scraper};
-use sakia_metadata::acl::{AclBinding, AclOperation, PatternType, Permission, ResourceType, WILDCARD};
+use sakia_metadata::acl::{AclBinding, AclOperation, CLUSTER_NAME, PatternType, Permission, ResourceType, WILDCARD};
 use sakia_metadata::scram::ScramMechanism;
 use sakia_security::Secret;
 use sakia_security::sasl::scram::MIN_ITERATIONS;
@@ -30,6 +30,8 @@ pub(super) const ADMIN: &str = "admin";
 /// The user who may write and read the topics that begin with [`APP_TOPIC_PREFIX`], in any consumer group.
 pub(super) const APP: &str = "app";
 pub(super) const APP_TOPIC_PREFIX: &str = "hello";
+/// The user as whom the console samples its history. It may describe the cluster, and all topics and groups.
+const CONSOLE: &str = "console";
 
 pub(super) const CURL_FILE: &str = "curl.conf";
 const CA_FILE: &str = "ca.pem";
@@ -101,6 +103,7 @@ pub(super) fn node_connector(layout: &Layout) -> Result<Connector, CliError> {
 
 pub(super) struct Credentials {
     passwords: [(&'static str, Secret); 2],
+    console_password: Secret,
     pub(super) http_token: Secret,
 }
 
@@ -115,8 +118,11 @@ impl Credentials {
         }
         let password =
             |user: &'static str| Ok::<_, CliError>((user, keep_secret(layout, &format!("{user}.password"))?));
-        let credentials =
-            Self { passwords: [password(ADMIN)?, password(APP)?], http_token: keep_secret(layout, TOKEN_FILE)? };
+        let credentials = Self {
+            passwords: [password(ADMIN)?, password(APP)?],
+            console_password: password(CONSOLE)?.1,
+            http_token: keep_secret(layout, TOKEN_FILE)?,
+        };
         credentials.write_client_files(layout)?;
         Ok(credentials)
     }
@@ -134,6 +140,13 @@ impl Credentials {
         if user == ADMIN {
             properties.insert(Scraper::TOKEN_KEY.to_owned(), self.http_token.expose().to_owned());
         }
+        properties
+    }
+
+    /// Returns the configs with which the console serves HTTPS and connects to the brokers.
+    pub(super) fn console_properties(&self, layout: &Layout) -> Properties {
+        let mut properties = self.client_properties(layout, CONSOLE, &self.console_password);
+        properties.extend(keystore(layout).into_iter().map(|(key, value)| (format!("console.{key}"), value)));
         properties
     }
 
@@ -162,14 +175,14 @@ impl Credentials {
     /// order, so it then has the ACLs too.
     pub(super) fn create_users(&self, layout: &Layout) -> Result<(), CliError> {
         let mut client = node_connector(layout)?.connect(&layout.internal_address(ClusterProcess::Broker(1)))?;
-        client.create_acls(&app_acls())?;
-        for (user, password) in &self.passwords {
+        client.create_acls(&acls())?;
+        let users = self.passwords.iter().map(|(user, password)| (*user, password));
+        for (user, password) in users.chain([(CONSOLE, &self.console_password)]) {
             for mechanism in ScramMechanism::ALL {
                 client.set_scram_password(user, mechanism, password, MIN_ITERATIONS)?;
             }
         }
-        let [.., (user, password)] = &self.passwords;
-        let connector = Connector::from_properties(&self.client_properties(layout, user, password))?;
+        let connector = Connector::from_properties(&self.client_properties(layout, CONSOLE, &self.console_password))?;
         let deadline = Instant::now() + LOGIN_TIMEOUT;
         for broker in ClusterProcess::BROKERS {
             while let Err(error) = connector.connect(&layout.address(broker)) {
@@ -183,19 +196,28 @@ impl Credentials {
     }
 }
 
-fn app_acls() -> [AclBinding; 4] {
-    let acl = |resource_type, name: &str, pattern_type, operation| AclBinding {
+fn acls() -> [AclBinding; 7] {
+    let acl = |user: &str, resource_type, name: &str, pattern_type, operation| AclBinding {
         resource_type,
         resource_name: name.to_owned(),
         pattern_type,
-        principal: format!("User:{APP}"),
+        principal: format!("User:{user}"),
         host: WILDCARD.to_owned(),
         operation,
         permission: Permission::Allow,
     };
-    let topics = |operation| acl(ResourceType::Topic, APP_TOPIC_PREFIX, PatternType::Prefixed, operation);
-    let groups = acl(ResourceType::Group, WILDCARD, PatternType::Literal, AclOperation::Read);
-    [topics(AclOperation::Create), topics(AclOperation::Write), topics(AclOperation::Read), groups]
+    let app_topics = |operation| acl(APP, ResourceType::Topic, APP_TOPIC_PREFIX, PatternType::Prefixed, operation);
+    let describe =
+        |resource_type, name| acl(CONSOLE, resource_type, name, PatternType::Literal, AclOperation::Describe);
+    [
+        app_topics(AclOperation::Create),
+        app_topics(AclOperation::Write),
+        app_topics(AclOperation::Read),
+        acl(APP, ResourceType::Group, WILDCARD, PatternType::Literal, AclOperation::Read),
+        describe(ResourceType::Cluster, CLUSTER_NAME),
+        describe(ResourceType::Topic, WILDCARD),
+        describe(ResourceType::Group, WILDCARD),
+    ]
 }
 
 /// Returns the secret in a file, which is generated if it does not exist.
@@ -241,7 +263,7 @@ mod tests {
             files.map(|file| (file.clone(), fs::read(file).unwrap())).collect::<std::collections::BTreeMap<_, _>>()
         };
         let first = start();
-        assert_eq!((first.len(), &first), (10, &start()));
+        assert_eq!((first.len(), &first), (11, &start()));
         assert!(first.keys().all(|file| fs::metadata(file).unwrap().permissions().mode() & 0o077 == 0));
         node_connector(&layout).unwrap();
         fs::remove_dir_all(&layout.data).unwrap();

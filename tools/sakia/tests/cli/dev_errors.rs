@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 /// The offset of a cluster's highest port from its base port. All bases are below the ephemeral port range.
-const LAST_PORT: u16 = 844;
+const LAST_PORT: u16 = 845;
 const BASES: std::ops::Range<u16> = 26_000..31_000;
 
 fn test_dir(name: &str) -> PathBuf {
@@ -62,12 +62,13 @@ fn rejected_fresh_start_deletes_nothing() {
 }
 
 #[test]
-fn unusable_shard_and_memory_options_are_rejected() {
+fn unusable_options_are_rejected() {
     let dir = test_dir("dev-options");
     for (option, value, reason) in [
         ("--shards", "many", "must be `auto` or an integer"),
         ("--memory", "64MiB", "but is 67108864"),
         ("--override", "shard.cpus=8191", "CPU 8191 is offline or does not exist"),
+        ("--override", "console.listen=127.0.0.1:1", "--port-base"),
     ] {
         let stderr = rejection_message(&dev(&["--data", dir.to_str().expect("text"), option, value]));
         assert!(stderr.contains(reason), "{stderr}");

@@ -27,23 +27,24 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-network", &["sakia-io", "sakia-security"]),
     ("sakia-store", &["sakia-crypto", "sakia-io", "sakia-remote"]),
     ("sakia-controller", &["sakia-config", "sakia-network"]),
-    ("sakia-console", &["sakia-admin", "sakia-network"]),
     ("sakia-replica", &["sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"]),
     ("sakia-tiered", &["sakia-replica"]),
     ("sakia-wal", &["sakia-tiered"]),
-    ("sakia-broker", &["sakia-console", "sakia-wal"]),
+    ("sakia-broker", &["sakia-wal"]),
     ("sakia-simulator", &[]),
     // Tools.
     ("sakia-codegen", &[]),
     ("sakia-protocol-oracle", &["sakia-codegen", "sakia-protocol"]),
     ("sakia-fuzz", &[]),
     ("sakia-client", &["sakia-network"]),
+    ("sakia-schemas", &["sakia-network"]),
+    ("sakia-console", &["sakia-admin", "sakia-client", "sakia-schemas"]),
     ("sakia-bench", &["sakia-admin", "sakia-client", "sakia-store"]),
     ("sakia-mirror", &["sakia-admin", "sakia-client"]),
     ("sakia-benches", &["sakia-broker"]),
     ("sakia-bucket", &["sakia-store"]),
-    ("sakia-cli", &["sakia-bench", "sakia-mirror", "sakia-wal"]),
-    ("sakia", &["sakia-broker", "sakia-bucket", "sakia-cli"]),
+    ("sakia-cli", &["sakia-bench", "sakia-mirror", "sakia-schemas", "sakia-wal"]),
+    ("sakia", &["sakia-broker", "sakia-bucket", "sakia-cli", "sakia-console"]),
     ("sakia-perf", &["sakia-bench", "sakia-bucket", "sakia-codegen"]),
     ("xtask", &[]),
 ];
@@ -60,6 +61,10 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("object_store", &["sakia-store"]),
     ("glommio", &["sakia-bench"]),
     ("s3s", &["sakia-bucket"]),
+    ("minijinja", &["sakia-bench", "sakia-console"]),
+    ("apache-avro", &["sakia-schemas"]),
+    ("prost-reflect", &["sakia-schemas"]),
+    ("protox-parse", &["sakia-schemas"]),
     ("kafka-protocol", &["sakia-protocol-oracle"]),
 ];
 
@@ -143,6 +148,11 @@ mod tests {
         for name in ["protocol", "remote", "metadata", "coordinator", "security", "config", "replication", "admin"] {
             assert!(!is_allowed(&format!("sakia-{name}"), "sakia-io"), "{name}");
         }
+    }
+
+    #[test]
+    fn broker_cannot_reach_the_console_or_the_schema_libraries() {
+        assert!(!is_allowed("sakia-broker", "sakia-console") && !is_allowed("sakia-broker", "sakia-schemas"));
     }
 
     #[test]

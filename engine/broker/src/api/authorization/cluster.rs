@@ -7,7 +7,6 @@ use sakia_protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult, AlterReplicaLogDirsRequest,
     AlterReplicaLogDirsResponse,
 };
-use sakia_protocol::messages::console_envelope::{ConsoleEnvelopeRequest, ConsoleEnvelopeResponse};
 use sakia_protocol::messages::describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
 use sakia_protocol::messages::describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
 use sakia_protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
@@ -41,8 +40,6 @@ macro_rules! cluster_rules {
 }
 
 cluster_rules! {
-    // The sender acts as any user that it names. The request inside is authorized separately, for that user.
-    ConsoleEnvelopeRequest, ConsoleEnvelopeResponse: ClusterAction;
     DescribeClientQuotasRequest, DescribeClientQuotasResponse: DescribeConfigs;
     DescribeLogDirsRequest, DescribeLogDirsResponse: Describe;
     // The handler hides the topics without the Describe permission, because rewriting a page would stall the shard.

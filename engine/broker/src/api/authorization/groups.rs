@@ -10,7 +10,6 @@ use sakia_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
 use sakia_protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
-use sakia_protocol::messages::describe_group_lag::{DescribeGroupLagRequest, DescribeGroupLagResponse};
 use sakia_protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use sakia_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
@@ -132,15 +131,6 @@ impl Rule for ListGroupsRequest {
         if !access.has_cluster_permission(Describe) {
             response.groups.retain(|group| access.is_allowed(Describe, Group, &group.group_id));
         }
-    }
-}
-
-impl Rule for DescribeGroupLagRequest {
-    type Denied = ();
-
-    /// The handler hides the denied groups and topics itself, because it must do so before it adds up the lag.
-    fn authorize(&mut self, _access: &RuleContext<'_>) -> Result<(), DescribeGroupLagResponse> {
-        Ok(())
     }
 }
 

@@ -2,37 +2,31 @@
 
 use std::cell::Cell;
 use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc;
 
-use sakia_config::BrokerConfig;
 use sakia_io::sim::World;
-use sakia_io::{ShardSpec, Signal, Spawner, ThreadSpawner};
+use sakia_io::{ShardSpec, Signal, Spawner, Stream, ThreadSpawner, now};
 use sakia_metrics::Description;
-use sakia_network::node_security::NodeSecurity;
+use sakia_network::rotating::Rotating;
+use sakia_security::Secret;
 
 use super::*;
 use crate::server::status::BrokerStatus;
 
-/// Returns the handler of a broker that has an empty image and is not ready.
-fn handler(registry: Registry, token: Option<&Secret>) -> HttpHandler {
+/// Serves the endpoints of a broker that is not ready.
+fn serve_broker(listener: Listener, registry: Registry, token: Option<Secret>) {
     let properties = [
         ("node.id", "7"),
         ("log.dirs", "/data"),
         ("controller.quorum.voters", "3@c:9093"),
-        ("listeners", "PLAINTEXT://b:9092"),
+        ("listeners", "PLAINTEXT://broker.example.com:9092"),
     ];
     let properties = properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let mut config = BrokerConfig::from_properties(&properties).unwrap().0;
-    config.security.http.token = token.cloned();
-    let status = BrokerStatus::new(&config);
-    status.image.borrow_mut().cluster_id = "some-cluster".to_owned();
-    status.published_index.store(0, Ordering::Release);
-    let config = Arc::new(config);
-    let console = Console::new(config.clone(), &NodeSecurity::default(), status.clone());
-    HttpHandler { config, registry, status, console: Some(console) }
+    let config = BrokerConfig::from_properties(&properties).unwrap().0;
+    let server =
+        HttpServerConfig { token: token.map(Rotating::new), ..server_config(&config, &NodeSecurity::default()) };
+    serve(listener, server, Endpoints { registry, status: BrokerStatus::new(&config) });
 }
 
 /// An HTTP server on its own shard. The number of registered series controls the size of a scrape.
@@ -61,8 +55,7 @@ impl TestServer {
                 let listener =
                     Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind a free port");
                 address_sender.send(listener.local_addr()).expect("test should be waiting for the address");
-                let handler = handler(registry, token.as_ref());
-                serve_on(listener, HttpSecurity { tls: None, token: token.map(Rotating::new) }, handler);
+                serve_broker(listener, registry, token);
                 stopped.wait().await;
             })
         };
@@ -111,8 +104,7 @@ fn requests_are_routed_by_method_and_path() {
         "{open_metrics}"
     );
     let page = server.request(&format!("GET /?x=1 HTTP/1.1\r\n{CLOSE}"));
-    assert!(page.contains("text/html") && page.contains("some-cluster"), "{page}");
-    assert!(server.request(&format!("GET /favicon.ico HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 404"));
+    assert!(page.starts_with("HTTP/1.1 404") && page.contains("`sakia console`"), "{page}");
     let post = server.request(&format!("POST /metrics HTTP/1.1\r\nContent-Length: 0\r\n{CLOSE}"));
     assert!(post.starts_with("HTTP/1.1 405") && post.contains("allow: GET, HEAD"), "{post}");
 }
@@ -139,7 +131,7 @@ fn scrape_larger_than_one_send_is_complete() {
 fn large_scrape_yields_to_other_tasks() {
     let world = World::new(1);
     let machine = world.machine("broker");
-    let scrape = async {
+    let scraping = async {
         let registry = Registry::new();
         let family = registry.gauges(Description::new("sakia_test", "Test.").labels(&["label"]));
         (0..10_000).for_each(|number| family.with(&[&number.to_string()]).set(1));
@@ -151,11 +143,11 @@ fn large_scrape_yields_to_other_tasks() {
                 yield_now().await;
             }
         });
-        let text = handler(registry, None).scrape(Format::Prometheus).await;
+        let text = scrape(&registry, Format::Prometheus).await;
         drop(other_task);
         (text.lines().count(), polls.get())
     };
-    let (lines, polls) = world.block_on(&machine, Duration::from_secs(10), scrape).unwrap();
+    let (lines, polls) = world.block_on(&machine, Duration::from_secs(10), scraping).unwrap();
     assert_eq!(lines, 10_002);
     assert!(polls >= 5, "the other task ran only {polls} times");
 }
@@ -163,9 +155,9 @@ fn large_scrape_yields_to_other_tasks() {
 #[test]
 fn one_connection_serves_many_requests() {
     let server = TestServer::start(1);
-    let mut responses = server.request(&format!("GET / HTTP/1.1\r\nHost: x\r\n\r\nGET /metrics HTTP/1.1\r\n{CLOSE}"));
+    let responses =
+        server.request(&format!("GET /metrics HTTP/1.1\r\nHost: x\r\n\r\nGET /metrics HTTP/1.1\r\n{CLOSE}"));
     assert_eq!(responses.matches("HTTP/1.1 200").count(), 2, "{responses}");
-    responses.clear();
 }
 
 #[test]
@@ -173,7 +165,7 @@ fn malformed_requests_are_rejected_and_server_keeps_running() {
     let server = TestServer::start(1);
     let rejected = server.request("\u{0}\u{1}\u{2}\r\n\r\n");
     assert!(rejected.starts_with("HTTP/1.1 400"), "{rejected}");
-    let long = format!("GET / HTTP/1.1\r\nX: {}\r\n{CLOSE}", "x".repeat(2 * HEADER_BYTES_MAX));
+    let long = format!("GET / HTTP/1.1\r\nX: {}\r\n{CLOSE}", "x".repeat(128 << 10));
     let mut stream = server.connect();
     // The server may close the connection before it has read the whole request.
     let _ = stream.write_all(long.as_bytes());
@@ -181,7 +173,7 @@ fn malformed_requests_are_rejected_and_server_keeps_running() {
     if stream.read_exact(&mut first).is_ok() {
         assert_eq!(&first, b"HTTP/1.1 431");
     }
-    assert!(server.request(&format!("GET / HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 200"));
+    assert!(server.request(&format!("GET /health HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 200"));
 }
 
 #[test]
@@ -195,9 +187,7 @@ fn connection_limit_is_enforced_and_permits_are_released() {
         assert_eq!(&first, b"HTTP/1.1 200");
     }
     assert!(server.request("GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 503"));
-    for path in ["/health", "/"] {
-        assert!(server.request(&format!("GET {path} HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 200"), "{path}");
-    }
+    assert!(server.request(&format!("GET /health HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 200"));
     drop(connections);
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
     loop {
@@ -212,10 +202,10 @@ fn connection_limit_is_enforced_and_permits_are_released() {
 }
 
 #[test]
-fn probes_and_assets_need_no_token_and_hold_no_connection() {
+fn probes_need_no_token_and_hold_no_connection() {
     let server = TestServer::with_token(1, Some(Secret::new("s3cret")));
     let get = |path: &str| server.request(&format!("GET {path} HTTP/1.1\r\nHost: any.example\r\n\r\n"));
-    assert!(get("/health").starts_with("HTTP/1.1 200") && get("/assets/console.css").starts_with("HTTP/1.1 200"));
+    assert!(get("/health").starts_with("HTTP/1.1 200"));
     assert!(get("/ready").starts_with("HTTP/1.1 503"));
 }
 
@@ -224,14 +214,14 @@ fn unknown_host_name_learns_nothing_without_the_token() {
     let server = TestServer::start(1);
     let get = |path: &str, host: &str| server.request(&format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{END}"));
     for host in ["evil.test", "evil.test:9644", "localhost.evil.test", "127.0.0.1.evil.test", "EVIL.TEST."] {
-        for path in ["/metrics", "/metrics?x", "/", "/topics"] {
+        for path in ["/metrics", "/metrics?x"] {
             let response = get(path, host);
             assert!(response.starts_with("HTTP/1.1 421") && response.contains("http.allowed.hosts"), "{response}");
         }
         let ready = get("/ready", host);
         assert!(ready.starts_with("HTTP/1.1 503") && ready.ends_with("\r\n\r\n"), "{ready}");
     }
-    for host in ["localhost:9644", "10.0.0.1:9644", "[fd00::1]:9644", "sakia-1:9644"] {
+    for host in ["localhost:9644", "10.0.0.1:9644", "[fd00::1]:9644", "sakia-1:9644", "broker.example.com"] {
         assert!(get("/metrics", host).contains("sakia_test_total"), "{host}");
         assert!(get("/ready", host).ends_with("not ready: opening the log directories\n"), "{host}");
     }
@@ -241,15 +231,16 @@ fn unknown_host_name_learns_nothing_without_the_token() {
 }
 
 #[test]
-fn every_other_request_needs_the_token() {
+fn every_scrape_needs_the_token() {
     let server = TestServer::with_token(1, Some(Secret::new("s3cret")));
-    for request in ["GET /", "GET /metrics", "HEAD /metrics", "GET /none", "POST /", "GET /login"] {
+    for request in ["GET /metrics", "HEAD /metrics"] {
         for header in ["", "Authorization: Bearer wrong\r\n"] {
             let response = server.request(&format!("{request} HTTP/1.1\r\n{header}Host: x\r\n\r\n"));
             assert!(response.starts_with("HTTP/1.1 401") && response.contains("www-authenticate: Basic"), "{response}");
         }
     }
-    let both = server.request("GET / HTTP/1.1\r\nAuthorization: Bearer s3cret\r\n\r\nGET /metrics HTTP/1.1\r\n\r\n");
+    let both =
+        server.request("GET /metrics HTTP/1.1\r\nAuthorization: Bearer s3cret\r\n\r\nGET /metrics HTTP/1.1\r\n\r\n");
     assert!(both.starts_with("HTTP/1.1 200") && both.contains("HTTP/1.1 401"), "{both}");
 }
 
@@ -260,10 +251,8 @@ fn silent_peers_are_closed_and_do_not_lock_out_a_scraper() {
     let broker = world.machine("broker");
     let scraper = world.machine("scraper");
     world.spawn_client(&broker, async {
-        let token = Secret::new("s3cret");
-        let handler = handler(Registry::new(), Some(&token));
-        let security = HttpSecurity { tls: None, token: Some(Rotating::new(token)) };
-        serve(SocketAddr::from(([0, 0, 0, 0], PORT)), security, handler).unwrap();
+        let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap();
+        serve_broker(listener, Registry::new(), Some(Secret::new("s3cret")));
         std::future::pending::<()>().await;
     });
     world.run_for(Duration::from_millis(10));
@@ -278,7 +267,7 @@ fn silent_peers_are_closed_and_do_not_lock_out_a_scraper() {
         for _ in 0..3 * CONNECTIONS_MAX {
             stalled.push(send("GET / HT").await);
         }
-        let response = receive(&send("GET / HTTP/1.1\r\nAuthorization: Bearer s3cret\r\n\r\n").await).await;
+        let response = receive(&send("GET /metrics HTTP/1.1\r\nAuthorization: Bearer s3cret\r\n\r\n").await).await;
         assert!(response.starts_with(b"HTTP/1.1 200"));
         let started = now();
         for stream in &stalled {
@@ -286,5 +275,5 @@ fn silent_peers_are_closed_and_do_not_lock_out_a_scraper() {
         }
         now() - started
     };
-    assert!(world.block_on(&scraper, IDLE_TIMEOUT, client).unwrap() < Duration::from_secs(6));
+    assert!(world.block_on(&scraper, Duration::from_mins(1), client).unwrap() < Duration::from_secs(6));
 }

@@ -36,6 +36,7 @@ struct FetchedToken {
 /// Reads or requests a token. This function blocks.
 fn fetch(source: &TokenSource) -> Result<FetchedToken, OAuthError> {
     let (url, body) = match source {
+        TokenSource::Fixed(token) => return Ok(FetchedToken { token: token.clone(), refresh_after: Duration::ZERO }),
         TokenSource::File(path) => {
             let contents = std::fs::read(path).map_err(|source| OAuthError::File { path: path.clone(), source })?;
             return Ok(FetchedToken { token: parse_file(&contents), refresh_after: Duration::ZERO });
@@ -103,12 +104,13 @@ pub(crate) enum NodeToken {
 impl NodeToken {
     /// Obtains the first token. If it needs refreshing, a task is spawned on the current shard.
     pub(crate) async fn load(source: &TokenSource) -> Result<Self, OAuthError> {
-        if let TokenSource::File(path) = source {
-            let file = Self::File(path.clone());
-            return file.current().await.map(|_| file);
-        }
-        if let TokenSource::ClientCredentials { url, tls, .. } = source {
-            http::log_skipped_truststore_entries(url, tls).await;
+        match source {
+            TokenSource::Fixed(token) => return Ok(Self::Requested(Arc::new(Mutex::new(token.clone())))),
+            TokenSource::File(path) => {
+                let file = Self::File(path.clone());
+                return file.current().await.map(|_| file);
+            }
+            TokenSource::ClientCredentials { url, tls, .. } => http::log_skipped_truststore_entries(url, tls).await,
         }
         let FetchedToken { token, refresh_after } = fetch_on_blocking_pool(source.clone()).await?;
         let token = Arc::new(Mutex::new(token));

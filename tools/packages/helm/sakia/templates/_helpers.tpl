@@ -67,7 +67,6 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{- define "sakia.properties" -}}
 {{- $values := .root.Values -}}
 {{- $name := include "sakia.name" .root -}}
-{{- $namespace := .root.Release.Namespace -}}
 {{- $domain := include "sakia.domain" .root -}}
 
 {{- /* Brokers identify a bucket by its position, so the order must not depend on that of `zones`. */ -}}
@@ -118,7 +117,6 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
   {{- $config = merge $config (dict
     "listeners" "CLIENT://:9092,INTERNAL://:9094"
     "inter.broker.listener.name" "INTERNAL"
-    "http.allowed.hosts" (printf "%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[3]s" $name $namespace $domain)
     "offsets.topic.replication.factor" $replicas
     "remote.log.metadata.topic.replication.factor" $replicas
     "transaction.state.log.replication.factor" $replicas
@@ -140,9 +138,59 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
     {{- $_ := set $config $key $value -}}
   {{- end -}}
 {{- end -}}
+{{- include "sakia.formatProperties" $config -}}
+{{- end }}
 
+{{/* The properties file of the console. */}}
+{{- define "sakia.consoleProperties" -}}
+{{- $name := include "sakia.name" . -}}
+{{- $domain := include "sakia.domain" . -}}
+
+{{- /* Unlike the bootstrap Service, the name of a pod also leads to a broker that is not ready. */ -}}
+{{- $brokers := list -}}
+{{- range .Values.zones -}}
+  {{- if .brokers -}}
+    {{- $pod := printf "%s-broker-zone%d-%d" $name (int .number) (mul .number 100) -}}
+    {{- $brokers = append $brokers (printf "%s.%s-brokers.%s:9092" $pod $name $domain) -}}
+  {{- end -}}
+{{- end -}}
+
+{{- $config := dict
+  "bootstrap.servers" (join "," (sortAlpha $brokers))
+  "security.protocol" .Values.listeners.client
+  "console.listen" "0.0.0.0:8080"
+  "console.allowed.hosts"
+    (printf "%[1]s-console.%[2]s,%[1]s-console.%[2]s.svc,%[1]s-console.%[3]s" $name .Release.Namespace $domain)
+  "config.providers" "dir"
+  "config.providers.dir.class" "org.apache.kafka.common.config.provider.DirectoryConfigProvider"
+-}}
+{{- range $key, $value := .Values.console.config -}}
+  {{- $_ := set $config $key $value -}}
+{{- end -}}
+{{- $properties := include "sakia.formatProperties" $config -}}
+
+{{- /* The console would not start in these cases. */ -}}
+{{- $protocol := get $config "security.protocol" | upper -}}
+{{- if and (hasPrefix "SASL" $protocol) (not (regexMatch "(?m)^sasl\\." $properties)) -}}
+  {{- fail "the console needs its own sasl.* keys in console.config; add them, or set console.enabled to false" -}}
+{{- end -}}
+{{- $hasKeystore := regexMatch "(?m)^ssl\\.(keystore|key)\\." $properties -}}
+{{- $isProtected := regexMatch "(?m)^console\\.(auth\\.token=|ssl\\.client\\.auth=required)" $properties -}}
+{{- if and (eq $protocol "SSL") $hasKeystore (not $isProtected) -}}
+  {{- fail "all visitors would act with the console's certificate; set console.auth.token in console.config" -}}
+{{- end -}}
+{{- $properties -}}
+{{- end }}
+
+{{/* HTTP or HTTPS. */}}
+{{- define "sakia.consoleScheme" -}}
+{{ ternary "HTTPS" "HTTP" (regexMatch "(?m)^console\\.ssl\\." (include "sakia.consoleProperties" .)) }}
+{{- end }}
+
+{{/* Formats a dictionary as a properties file. */}}
+{{- define "sakia.formatProperties" -}}
 {{- /* Helm reads numbers as floats, and only toJson prints a large one without an exponent. */ -}}
-{{- range $key, $value := $config -}}
+{{- range $key, $value := . -}}
 {{- $text := ternary (toString $value) (toJson $value) (kindIs "string" $value) -}}
 {{ $key }}={{ $text | replace "\\" "\\\\" | replace "\n" "\\n" }}
 {{ end -}}

@@ -1,4 +1,4 @@
-# The bootstrap address and the console.
+# The bootstrap address.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +12,6 @@ spec:
     app.kubernetes.io/component: broker
   ports:
     - {name: client, port: 9092, targetPort: client}
-    - {name: http, port: 9644, targetPort: http}
 {{- range $role := list "broker" "controller" }}
 ---
 # The DNS names of the pods. Nodes must find each other before they are ready.

@@ -1,0 +1,70 @@
+use sakia_protocol::ids::BrokerId;
+
+use super::*;
+use crate::metadata::BrokerMetadata;
+
+/// Returns the verdict and the findings in one line.
+fn assess(check: impl FnOnce(&mut Health)) -> String {
+    let mut health = Health::default();
+    check(&mut health);
+    let findings = health.findings.iter().map(|it| format!("; {} {}", it.check.id, it.affected.join(",")));
+    format!("{}{}", health.status.name(), findings.collect::<String>())
+}
+
+#[test]
+fn verdict_is_that_of_the_worst_finding() {
+    let report = assess(|health| {
+        health.check_broker(1, BrokerStatus::Fenced);
+        health.check_broker(2, BrokerStatus::Active);
+        health.check_partition("t", 0, PartitionHealth::Offline);
+        health.check_broker(3, BrokerStatus::Fenced);
+    });
+    assert_eq!(report, "unhealthy; offline_partitions t-0; fenced_brokers broker 1,broker 3");
+}
+
+#[test]
+fn status_of_a_broker_follows_from_its_metrics() {
+    let with_page = |page: Option<&str>| {
+        let id = BrokerId::new(1);
+        let metadata = ClusterMetadata { brokers: [(id, BrokerMetadata::default())].into(), ..Default::default() };
+        let mut topology = Topology::new(&metadata);
+        topology.apply_metrics(&metrics_of(page.map(str::to_owned).into_iter()), vec![id]);
+        assess(|health| health.check_metadata(&metadata, &topology))
+    };
+    assert_eq!(with_page(Some("")), "healthy");
+    assert_eq!(with_page(Some("sakia_broker_impaired 1")), "degraded; impaired_brokers broker 1");
+    assert!(with_page(None).starts_with("unhealthy; no_broker"));
+}
+
+fn metrics_of(pages: impl Iterator<Item = String>) -> ClusterMetrics {
+    let brokers = (1..).zip(pages).map(|(id, page)| BrokerMetrics { id, page, history: Default::default() });
+    ClusterMetrics::new(brokers.collect(), Vec::new(), Duration::ZERO)
+}
+
+#[test]
+fn heartbeats_reveal_a_lost_controller() {
+    let with_heartbeats = |failing: &[u8]| {
+        let metrics = metrics_of(failing.iter().map(|failing| format!("{HEARTBEAT_FAILING} {failing}")));
+        assess(|health| {
+            health.check_controller_contact(&metrics);
+            metrics.brokers.iter().for_each(|broker| health.check_metrics(broker.id, &broker.page));
+        })
+    };
+    assert_eq!([with_heartbeats(&[]), with_heartbeats(&[0, 0])], ["healthy"; 2]);
+    assert_eq!(with_heartbeats(&[1, 1]), "unhealthy; no_controller no broker is known to reach one");
+    assert_eq!(with_heartbeats(&[0, 1]), "degraded; disconnected_brokers broker 2");
+}
+
+#[test]
+fn bucket_settings_are_notes_unless_they_delete_tiered_records() {
+    for (family, store, reason, expected) in [
+        (STORE_KEEPS_DELETED, "wal0", "versioning", "healthy; versioned_buckets"),
+        (STORE_KEEPS_DELETED, "tiered", "soft_delete", "healthy; soft_delete_buckets"),
+        (STORE_KEEPS_DELETED, "wal0", "assumed_soft_delete", "healthy; unknown_bucket_settings"),
+        (STORE_EXPIRY_RULE, "wal1", "", "healthy; expiring_wal_buckets"),
+        (STORE_EXPIRY_RULE, "tiered", "", "degraded; expiring_tiered_storage"),
+    ] {
+        let page = format!(r#"{family}{{store="{store}",reason="{reason}"}} 1"#);
+        assert_eq!(assess(|health| health.check_metrics(2, &page)), format!("{expected} {store} from broker 2"));
+    }
+}

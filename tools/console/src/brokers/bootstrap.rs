@@ -1,0 +1,69 @@
+//! Finds a broker for the requests that any broker can serve.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+
+use sakia_admin::metadata::ClusterMetadata;
+use sakia_admin::topology;
+
+use super::{Address, BrokerError};
+
+/// The number of brokers that one call tries. The next call goes on with others.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The failure of the last broker that was tried. The `Display` output is a sentence.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("No broker responds. The last attempt was at {}: {error}.", topology::address(&.address.0, .address.1))]
+pub(crate) struct NoBroker {
+    address: Address,
+    error: BrokerError,
+}
+
+/// The configured brokers, and those that the cluster has named since.
+pub(crate) struct BootstrapServers {
+    configured: Vec<Address>,
+    /// A broker that fails moves to the back.
+    queue: RefCell<VecDeque<Address>>,
+}
+
+impl BootstrapServers {
+    pub(crate) fn new(configured: Vec<Address>) -> Self {
+        Self { queue: RefCell::new(configured.iter().cloned().collect()), configured }
+    }
+
+    /// Runs `operation` on one broker after another, until it succeeds.
+    pub(crate) async fn on_any<T>(
+        &self,
+        operation: impl AsyncFn(&Address) -> Result<T, BrokerError>,
+    ) -> Result<T, NoBroker> {
+        let addresses: Vec<Address> = self.queue.borrow().iter().take(ATTEMPTS_MAX).cloned().collect();
+        let mut failure = NoBroker { address: Address::default(), error: BrokerError::NotRegistered };
+        for address in addresses {
+            match operation(&address).await {
+                Ok(value) => return Ok(value),
+                Err(error) => {
+                    self.queue.borrow_mut().make_contiguous().sort_by_key(|other| *other == address);
+                    failure = NoBroker { address, error };
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    /// Adds the live brokers of the cluster, and forgets the others unless they are configured.
+    pub(crate) fn update(&self, metadata: &ClusterMetadata) {
+        let live = metadata.brokers.values().filter(|broker| !broker.is_fenced);
+        let live: Vec<Address> = live.map(|broker| (broker.host.clone(), broker.port)).collect();
+        let mut queue = self.queue.borrow_mut();
+        queue.retain(|address| live.contains(address) || self.configured.contains(address));
+        for address in live {
+            if !queue.contains(&address) {
+                queue.push_back(address);
+            }
+        }
+    }
+
+    pub(crate) fn contains(&self, address: &Address) -> bool {
+        self.queue.borrow().contains(address)
+    }
+}

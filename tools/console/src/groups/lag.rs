@@ -1,0 +1,83 @@
+//! Asks the coordinators for the committed offsets of groups, and the leaders for how far those are behind.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::rc::Rc;
+
+use sakia_admin::lag::{CommittedOffsets, Lag, OffsetLags, TopicOffsets, lag_requests};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::BrokerId;
+use sakia_protocol::messages::list_groups::ListedGroup;
+use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
+
+use super::history::LAG_INTERVAL;
+use crate::{PageContext, join_all};
+
+/// The number of groups in one OffsetFetch request.
+const GROUPS_PER_REQUEST: usize = 100;
+
+/// The lag of a group in each topic that the user may describe, ordered by name.
+pub(crate) type TopicLags = Vec<(String, Lag)>;
+
+/// The lag of each group whose coordinator has returned its offsets to the user.
+pub(crate) type GroupLags = BTreeMap<String, TopicLags>;
+
+/// Returns the lag of `groups`, which must be all groups, each with its coordinator and ordered by that.
+pub(crate) async fn read_all(context: &PageContext, groups: &[(BrokerId, ListedGroup)]) -> Rc<GroupLags> {
+    let read = async {
+        let of_coordinator = async |groups: &[(BrokerId, ListedGroup)]| {
+            let ids: Vec<&str> = groups.iter().map(|(_, group)| group.group_id.as_str()).collect();
+            committed_offsets(context, groups[0].0, &ids).await
+        };
+        let offsets = join_all(groups.chunk_by(|a, b| a.0 == b.0).map(of_coordinator)).await;
+        let offsets: BTreeMap<String, CommittedOffsets> = offsets.into_iter().flatten().collect();
+        let lags = describe(context, offsets.values().flat_map(|offsets| &offsets.0)).await;
+        let of_group = |(id, offsets): (String, CommittedOffsets)| {
+            let mut topics: TopicLags = offsets.0.iter().map(|it| (it.topic.name.clone(), lags.of_topic(it))).collect();
+            topics.sort_by(|a, b| a.0.cmp(&b.0));
+            (id, topics)
+        };
+        Ok::<_, Infallible>(offsets.into_iter().map(of_group).collect())
+    };
+    let Ok(lags) = context.user().lags.get(LAG_INTERVAL, read).await;
+    lags
+}
+
+/// Returns the offsets of those of `group_ids` that `coordinator` describes to the user.
+pub(crate) async fn committed_offsets(
+    context: &PageContext,
+    coordinator: BrokerId,
+    group_ids: &[&str],
+) -> Vec<(String, CommittedOffsets)> {
+    let mut offsets = Vec::new();
+    for ids in group_ids.chunks(GROUPS_PER_REQUEST) {
+        let group =
+            |id: &&str| OffsetFetchRequestGroup { group_id: (*id).to_owned(), topics: None, ..Default::default() };
+        let request = OffsetFetchRequest { groups: ids.iter().map(group).collect(), ..Default::default() };
+        let Some((_, response)) = context.call_or_report(coordinator, &request).await else { break };
+        for group in response.groups.iter().filter(|group| group.error_code == ErrorCode::None.code()) {
+            offsets.push((group.group_id.clone(), CommittedOffsets::new(context.metadata(), group)));
+        }
+    }
+    offsets
+}
+
+/// Asks the leaders how far the offsets are behind. Each leader gets one request at a time.
+pub(crate) async fn describe<'a>(
+    context: &PageContext,
+    topics: impl IntoIterator<Item = &'a TopicOffsets>,
+) -> OffsetLags {
+    let requests = lag_requests(topics);
+    let of_leader = requests.chunk_by(|a, b| a.0 == b.0).map(async |requests| {
+        let mut responses = Vec::new();
+        for (leader, request) in requests {
+            responses.push(context.call_or_report(*leader, request).await.map(|(_, response)| response));
+        }
+        responses
+    });
+    let mut lags = OffsetLags::default();
+    for ((_, request), response) in requests.iter().zip(join_all(of_leader).await.into_iter().flatten()) {
+        lags.add(request, response.unwrap_or_default());
+    }
+    lags
+}

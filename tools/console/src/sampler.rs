@@ -1,0 +1,81 @@
+//! Records the history of the brokers' metrics and of the groups' lag, with the console's own credentials.
+//!
+//! A page shows a part of this history only after a broker has returned the current value of that part to its user.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use sakia_admin::metrics::{History, SAMPLING_INTERVAL};
+use sakia_io::{Instant, LogRateLimiter, now, sleep, sleep_until, wall_clock_ms};
+use sakia_protocol::ids::BrokerId;
+use tracing::warn;
+
+use crate::PageContext;
+use crate::context::Services;
+use crate::groups::history::{LAG_INTERVAL, LagHistory};
+use crate::groups::{lag, list_groups};
+
+pub(crate) struct Histories {
+    /// The start of the console on both clocks. Points take monotonic times, so a step of the clock distorts no rate.
+    start: (Instant, i64),
+    metrics: RefCell<BTreeMap<BrokerId, Arc<History>>>,
+    pub(crate) lag: RefCell<LagHistory>,
+}
+
+impl Histories {
+    pub(crate) fn new() -> Self {
+        Self { start: (now(), wall_clock_ms()), metrics: RefCell::default(), lag: RefCell::default() }
+    }
+
+    pub(crate) fn of_broker(&self, id: BrokerId) -> Arc<History> {
+        self.metrics.borrow().get(&id).cloned().unwrap_or_default()
+    }
+
+    fn record(&self, id: BrokerId, page: &str) {
+        let (started_at, start_ms) = self.start;
+        let time_ms = start_ms.saturating_add(i64::try_from((now() - started_at).as_millis()).unwrap_or(i64::MAX));
+        Arc::make_mut(self.metrics.borrow_mut().entry(id).or_default()).record(time_ms, page);
+    }
+}
+
+/// Samples the metrics of the brokers in the latest metadata, which [`run_lag_sampling_loop`] keeps current.
+pub(crate) async fn run_metrics_sampling_loop(services: Rc<Services>) {
+    let prefixes = History::metric_prefixes();
+    loop {
+        let next = now() + SAMPLING_INTERVAL;
+        let mut context = PageContext::new(services.clone(), services.own_user.clone(), "");
+        let has_metadata = context.use_latest_metadata() || context.load_metadata().await.is_ok();
+        if has_metadata && context.can_describe_cluster() {
+            context.for_each_page(None, &prefixes, |id, page| services.histories.record(id, &page)).await;
+            services.histories.metrics.borrow_mut().retain(|id, _| context.metadata().brokers.contains_key(id));
+        }
+        sleep_until(next).await;
+    }
+}
+
+pub(crate) async fn run_lag_sampling_loop(services: Rc<Services>) {
+    let warnings = LogRateLimiter::default();
+    loop {
+        let started_at = now();
+        let mut context = PageContext::new(services.clone(), services.own_user.clone(), "");
+        let problem = match context.load_metadata().await {
+            Ok(()) => {
+                let lags = lag::read_all(&context, &list_groups(&context).await).await;
+                services.histories.lag.borrow_mut().record(now(), &lags);
+                let text = "The console's own user lacks the Describe permission on the cluster.";
+                (!context.can_describe_cluster()).then(|| text.to_owned())
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        if let Some(problem) = problem
+            && warnings.record(1, now().as_duration()).is_some()
+        {
+            warn!("failed to sample the metrics for the charts: {problem}");
+        }
+        // However many offsets there are, the sampler pauses for at least half of the time.
+        let elapsed = now() - started_at;
+        sleep(LAG_INTERVAL.saturating_sub(elapsed).max(elapsed)).await;
+    }
+}
