@@ -12,6 +12,7 @@ use sakia_security::quota::{ConnectionQuotaConfig, QuotaWindow};
 
 use crate::keys::Effect;
 use crate::values::{first_error, invalid, missing};
+use crate::wal::HEDGE_PERCENT;
 use crate::{
     BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
     DynamicValues, HostResources, IoDriverChoice, Listener, MemoryConfig, QuorumConfig, RawProperties, ShardCpus,
@@ -212,7 +213,7 @@ pub struct BrokerConfig {
     pub log_dir_reserved_bytes: Option<u64>,
     /// `shard.balance.enable`.
     pub shard_balance_enabled: bool,
-    /// `shard.balance.interval.ms`.
+    /// How often the load of each partition is measured. It has no key, and only tests change it.
     pub shard_balance_interval: Duration,
     /// `log.retention.check.interval.ms`.
     pub retention_check_interval: Duration,
@@ -232,6 +233,8 @@ pub struct BrokerConfig {
     /// The dynamic values that override `properties`.
     pub dynamic: DynamicValues,
 }
+
+const SHARD_BALANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl BrokerConfig {
     /// Like [`BrokerConfig::for_host`] with [`HostResources::REFERENCE`], so the result is the same on every machine.
@@ -333,14 +336,18 @@ impl BrokerConfig {
             journal_bytes: 0,
             log_dir_reserved_bytes: None,
             shard_balance_enabled: false,
-            shard_balance_interval: Duration::ZERO,
+            shard_balance_interval: SHARD_BALANCE_INTERVAL,
             retention_check_interval: Duration::ZERO,
             backup_interval: None,
             cleaner: CleanerConfig::default(),
             replica: ReplicaConfig::default(),
             groups: GroupConfig::default(),
             transactions: TransactionConfig::default(),
-            wal: WalConfig::default(),
+            wal: WalConfig {
+                put_hedge_percent: HEDGE_PERCENT,
+                get_hedge_percent: HEDGE_PERCENT,
+                ..WalConfig::default()
+            },
             tiered_storage: TieredStorageConfig::default(),
             topic_defaults: TopicConfig::default(),
             properties: RawProperties::new(values.properties().clone()),

@@ -1,4 +1,4 @@
-//! Sakia's own keys that no longer exist. Setting one is an error that names its replacement.
+//! Sakia's own keys that no longer exist. Setting one is an error that names its replacement or its fixed value.
 
 /// Each replacement, with the keys that it replaces.
 const REMOVED_KEYS: &[(&str, &[&str])] = &[
@@ -28,6 +28,18 @@ const REMOVED_KEYS: &[(&str, &[&str])] = &[
          `remote.log.price.overrides` changes it.",
         &["remote.log.price.source", "remote.wal.price.source"],
     ),
+    (
+        "Use `remote.log.metrics.cost.attribution.enabled`, which has the same effect.",
+        &["remote.log.metrics.client.id.enabled"],
+    ),
+    (
+        "Delete it. The interval is fixed at 5 seconds, and `shard.balance.enable` turns the moves off.",
+        &["shard.balance.interval.ms"],
+    ),
+    (
+        "Delete it. The limit is fixed at 2% of the requests.",
+        &["remote.wal.get.hedge.max.percent", "remote.wal.put.hedge.max.percent"],
+    ),
 ];
 
 /// Returns what to do instead of setting a removed key, or `None` for any other name.
@@ -42,11 +54,13 @@ mod tests {
     use crate::{BROKER_KEYS, find_key};
 
     #[test]
-    fn removed_key_is_rejected_with_the_name_of_a_key_that_exists() {
+    fn removed_key_is_rejected_with_its_fixed_value_or_a_key_that_exists() {
         for name in REMOVED_KEYS.iter().flat_map(|(_, names)| *names) {
             let message = read(&[(name, "1")]).unwrap_err().to_string();
-            let replacement = message.split('`').nth(3).expect("the message names two keys");
-            assert!(find_key(BROKER_KEYS, replacement).is_some(), "{message}");
+            match message.split('`').nth(3) {
+                Some(replacement) => assert!(find_key(BROKER_KEYS, replacement).is_some(), "{message}"),
+                None => assert!(message.contains("is fixed at"), "{message}"),
+            }
         }
     }
 }

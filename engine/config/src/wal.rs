@@ -19,6 +19,9 @@ pub const PUTS_IN_FLIGHT_MAX: i64 = 64;
 /// The number of concurrent uploads at low load, unless a fixed number is configured.
 const BASE_PUTS_IN_FLIGHT: usize = 4;
 
+/// The maximum percentage of requests that are sent a second time because they are slow. A steady store uses half.
+pub(crate) const HEDGE_PERCENT: u64 = 2;
+
 #[derive(Clone, Debug, Default)]
 pub struct WalConfig {
     /// `remote.log.wal.storage.system.enable`.
@@ -31,6 +34,7 @@ pub struct WalConfig {
     pub store_threads: usize,
     /// The timeout of one request to a bucket, including its body.
     pub request_timeout: Duration,
+    /// The limits on hedged PUTs and GETs. They have no keys, and only tests change them.
     pub put_hedge_percent: u64,
     pub get_hedge_percent: u64,
     /// How long a WAL object accumulates records before it is uploaded.

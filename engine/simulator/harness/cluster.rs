@@ -121,6 +121,8 @@ pub struct ClusterSpec {
     pub wal_store: StoreProfile,
     /// Overrides of [`DEFAULT_CONFIGS`].
     pub configs: Vec<(&'static str, String)>,
+    /// Sets fields of the brokers' config that have no key. [`Node::set_properties`] resets them.
+    pub adjust_config: Option<fn(&mut BrokerConfig)>,
 }
 
 impl Default for ClusterSpec {
@@ -134,6 +136,7 @@ impl Default for ClusterSpec {
             has_default_timeouts: false,
             wal_store: StoreProfile::IDEAL,
             configs: Vec::new(),
+            adjust_config: None,
         }
     }
 }
@@ -162,7 +165,11 @@ impl Cluster {
                 if is_read_replica {
                     props.insert("remote.wal.read.replica.enable".to_owned(), "true".to_owned());
                 }
-                Node { is_read_replica, ..Node::new(&world, id, &name, props) }
+                let mut node = Node { is_read_replica, ..Node::new(&world, id, &name, props) };
+                if let Some(adjust) = spec.adjust_config {
+                    adjust(Arc::make_mut(&mut node.config));
+                }
+                node
             })
             .collect();
         let outside = world.machine("outside");

@@ -300,7 +300,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "false",
         Effect::Set(|c, v| c.partition_metrics_enabled = v.is_true()),
-        "Whether `/metrics` includes the size, segment count, offsets and replication state of each partition.",
+        "Whether `/metrics` includes the size, segment count, offsets and replication state of each partition. Enable \
+         it if your monitoring can store several series per partition.",
     ),
     // Memory
     key(
@@ -651,14 +652,6 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .cluster_wide(),
     key(
-        "shard.balance.interval.ms",
-        ms(100, I32),
-        "5000",
-        Effect::Set(|c, v| c.shard_balance_interval = v.millis()),
-        "How often the load of each partition is measured. Partitions move when two measurements in a row show an \
-         imbalance.",
-    ),
-    key(
         "log.journal.bytes",
         bytes(64 << 10, 1 << 32),
         "134217728",
@@ -674,7 +667,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.log_dir_reserved_bytes = v.optional_usize().map(u64::from_usize)),
         "The disk space that each log directory sets aside, and releases when the disk is full so that accepted \
          records can still be written. The default is about 0.1% of the file system, between 64 MiB and 4 GiB. The \
-         reserve never exceeds an eighth of the file system.",
+         reserve never exceeds an eighth of the file system. Lower it to save space on a node for tests.",
     ),
     key(
         "log.segment.bytes",
@@ -1469,22 +1462,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "",
         Effect::Set(|c, v| c.wal.store_threads = v.optional_usize().unwrap_or(host::default_store_threads(c.host))),
         "The number of threads in the client of each object store. The default is a quarter of the CPUs that the \
-         process may use.",
-    ),
-    key(
-        "remote.wal.put.hedge.max.percent",
-        int(0, 100),
-        "2",
-        Effect::Set(|c, v| c.wal.put_hedge_percent = v.u64()),
-        "The maximum percentage of PUT requests that are hedged, that is, sent a second time because they are slow. \
-         A steady store uses half of it, for its slowest requests. Both requests are billed. 0 disables hedging.",
-    ),
-    key(
-        "remote.wal.get.hedge.max.percent",
-        int(0, 100),
-        "2",
-        Effect::Set(|c, v| c.wal.get_hedge_percent = v.u64()),
-        "The maximum percentage of a follower's GET requests that are hedged. 0 disables hedging.",
+         process may use. Change it if `sakia bench sweep` recommends another number.",
     ),
     key(
         "remote.wal.log.manager.combiner.task.interval.ms",
@@ -1502,7 +1480,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "",
         Effect::Set(|c, v| c.wal.queue_bytes = v.optional_usize().unwrap_or(c.memory.default_upload_queue_bytes())),
         "The maximum number of bytes that wait to be uploaded. At the limit, followers fall back to direct \
-         replication. These bytes count towards `memory.tail.bytes`. The default is 10% of `memory.budget.bytes`.",
+         replication. Raise it if that happens during short bursts. These bytes count towards `memory.tail.bytes`. The \
+         default is 10% of `memory.budget.bytes`.",
     ),
     key(
         "remote.wal.log.manager.combiner.task.upload.bytes",
@@ -1536,7 +1515,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ms(40, 600_000),
         "1000",
         Effect::Set(|c, v| c.wal.fallback_after = v.millis()),
-        "How long records may wait for their upload before followers fall back to direct replication.",
+        "How long records may wait for their upload before followers fall back to direct replication. Lower it to \
+         shorten the stall when a bucket fails, and raise it if a slow bucket causes fallbacks.",
     ),
     key(
         "remote.wal.object.move.after.ms",
@@ -1544,7 +1524,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "300000",
         Effect::Set(|c, v| c.wal.move_after = v.optional_millis()),
         "When a partition with `remote.wal.ack=object` loses its last live replica, another broker stands in at once. \
-         It keeps the partition if no replica has returned after this time. With -1, no broker stands in.",
+         It keeps the partition if no replica has returned after this time. Raise it if brokers take longer to \
+         restart. With -1, no broker stands in.",
     )
     .on_both(),
     key(
@@ -1569,9 +1550,10 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ms(1000, I64),
         "3600000",
         Effect::Set(|c, v| c.wal.retention = v.millis()),
-        "How long WAL objects and their records in `__remote_wal_log_metadata` are retained. Segments of tiered \
-         topics with `remote.wal.ack=object` are rolled after being open for this long, so that they can be tiered \
-         and their WAL objects deleted.",
+        "How long WAL objects and their records in `__remote_wal_log_metadata` are retained. Raise it if followers \
+         should catch up from the bucket after longer outages, and lower it to pay for less storage. Segments of \
+         tiered topics with `remote.wal.ack=object` are rolled after being open for this long, so that they can be \
+         tiered and their WAL objects deleted.",
     ),
     key(
         "remote.wal.read.replica.enable",
@@ -1587,8 +1569,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ms(1000, I64),
         "3600000",
         Effect::ParsedWith("remote.wal.read.replica.enable"),
-        "How long a read replica retains records, unless the topic's retention is shorter. Consumers of older \
-         records are directed to the leader.",
+        "How long a read replica retains records, unless the topic's retention is shorter. Consumers of older records \
+         are directed to the leader. Raise it if consumers lag further behind, and lower it to save disk space.",
     ),
     key(
         "remote.wal.compression.type",
@@ -1792,16 +1774,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "remote.log.metrics.cost.attribution.enabled",
         ConfigType::Boolean,
         "false",
-        Effect::Parse(tiered::parse_cost_attribution),
+        Effect::Set(|c, v| c.tiered_storage.cost_attribution_enabled = v.is_true()),
         "Whether reads from tiered storage and their cost are tracked by client ID and topic (KIP-1267).",
-    ),
-    key(
-        "remote.log.metrics.client.id.enabled",
-        ConfigType::Boolean,
-        "false",
-        Effect::ParsedWith("remote.log.metrics.cost.attribution.enabled"),
-        "The name that Apache Kafka plans to use for `remote.log.metrics.cost.attribution.enabled`. Either key \
-         enables cost attribution.",
     ),
     key(
         "remote.log.metrics.max.client.sensors",

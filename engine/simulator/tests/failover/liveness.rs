@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::BrokerConfig;
 use sakia_io::now;
 use sakia_io::sim::{Crash, Random};
 use sakia_protocol::api::error::ErrorCode;
@@ -49,7 +50,11 @@ impl Fixture {
     }
 
     fn with(seed: u64, configs: Vec<(&'static str, String)>) -> Self {
-        let cluster = Cluster::started(seed, &ClusterSpec { configs, ..ClusterSpec::default() });
+        Self::with_spec(seed, &ClusterSpec { configs, ..ClusterSpec::default() })
+    }
+
+    fn with_spec(seed: u64, spec: &ClusterSpec) -> Self {
+        let cluster = Cluster::started(seed, spec);
         let hosts = cluster.hosts();
         let created = cluster.world.block_on(&cluster.client_machine, TIMEOUT, async move {
             let kafka = KafkaClient::new("admin", &hosts);
@@ -245,9 +250,13 @@ fn put_rate_limit_delays_objects_by_at_most_a_quarter_of_fallback_delay() {
 
 /// Stalls some requests beyond the fallback delay for ten seconds. Returns the number of fallbacks, and the numbers of
 /// hedged PUTs and GETs.
-fn fallbacks_under_stalls(hedged_percent: &str) -> (u64, [u64; 2]) {
-    let hedges = ["remote.wal.put.hedge.max.percent", "remote.wal.get.hedge.max.percent"];
-    let mut fixture = Fixture::with(45, hedges.map(|name| (name, hedged_percent.to_owned())).into());
+fn fallbacks_under_stalls<const HEDGED_PERCENT: u64>() -> (u64, [u64; 2]) {
+    let set_hedges = |config: &mut BrokerConfig| {
+        config.wal.put_hedge_percent = HEDGED_PERCENT;
+        config.wal.get_hedge_percent = HEDGED_PERCENT;
+    };
+    let mut fixture =
+        Fixture::with_spec(45, &ClusterSpec { adjust_config: Some(set_hedges), ..ClusterSpec::default() });
     fixture.write(1..4);
     // Hedging needs a few dozen requests to estimate the normal latency.
     fixture.run_for(SECOND * 3);
@@ -264,10 +273,10 @@ fn fallbacks_under_stalls(hedged_percent: &str) -> (u64, [u64; 2]) {
 #[test]
 #[ignore = "slow"]
 fn hedging_of_stalled_requests_avoids_fallbacks() {
-    let (unhedged, hedged_requests) = fallbacks_under_stalls("0");
+    let (unhedged, hedged_requests) = fallbacks_under_stalls::<0>();
     assert_eq!(hedged_requests, [0; 2], "no request should be hedged when hedging is disabled");
     assert!(unhedged >= 5, "stalls caused only {unhedged} fallbacks");
-    let (hedged, hedged_requests) = fallbacks_under_stalls("50");
+    let (hedged, hedged_requests) = fallbacks_under_stalls::<50>();
     assert!(hedged_requests.iter().all(|count| *count > 0), "both PUTs and GETs should be hedged: {hedged_requests:?}");
     assert!(hedged * 3 < unhedged, "{hedged} fallbacks with hedging, {unhedged} without");
 }
@@ -473,7 +482,8 @@ fn access_denied_backs_off_and_recovers() {
 #[test]
 #[ignore = "slow"]
 fn stalled_upload_does_not_delay_other_uploads() {
-    let mut fixture = Fixture::with(48, vec![("remote.wal.put.hedge.max.percent", "0".to_owned())]);
+    let spec = ClusterSpec { adjust_config: Some(|config| config.wal.put_hedge_percent = 0), ..ClusterSpec::default() };
+    let mut fixture = Fixture::with_spec(48, &spec);
     fixture.write(1..4);
     fixture.run_for(SECOND * 2);
     let name = fixture.cluster.brokers[0].machine.name();

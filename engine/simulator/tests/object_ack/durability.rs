@@ -521,11 +521,13 @@ fn full_upload_queue_delays_writes_unless_the_bucket_is_unavailable() {
 #[test]
 fn both_ack_modes_share_upload_slots_without_starvation() {
     for slots in [1_usize, 3] {
-        let configs = vec![
-            ("remote.wal.log.manager.combiner.thread.pool.size", slots.to_string()),
-            ("remote.wal.put.hedge.max.percent", "0".to_owned()),
-        ];
-        let mut cluster = Cluster::started(8, &ClusterSpec { configs, ..ClusterSpec::default() });
+        let configs = vec![("remote.wal.log.manager.combiner.thread.pool.size", slots.to_string())];
+        let spec = ClusterSpec {
+            configs,
+            adjust_config: Some(|config| config.wal.put_hedge_percent = 0),
+            ..ClusterSpec::default()
+        };
+        let mut cluster = Cluster::started(8, &spec);
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let creating = async move {
             kafka.create_topic("by-replicas", 2, 2, &[("min.insync.replicas", "2")]).await;

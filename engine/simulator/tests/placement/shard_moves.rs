@@ -167,9 +167,12 @@ fn crash_at_any_step_of_a_move_loses_nothing() {
 #[test]
 fn balancer_evens_out_hot_partitions_that_share_a_shard() {
     for is_enabled in [true, false] {
-        let configs =
-            [("shard.balance.interval.ms", "300".to_owned()), ("shard.balance.enable", is_enabled.to_string())];
-        let spec = ClusterSpec { brokers: 1, configs: configs.into(), ..ClusterSpec::default() };
+        let spec = ClusterSpec {
+            brokers: 1,
+            configs: vec![("shard.balance.enable", is_enabled.to_string())],
+            adjust_config: Some(|config| config.shard_balance_interval = SECOND * 3 / 10),
+            ..ClusterSpec::default()
+        };
         let mut cluster = start(2, spec, 8, &[]);
         let history = History::new();
         let hot: Vec<_> = (0..8).map(partition).filter(|tp| shard_of(&cluster, 0, tp) == 0).collect();

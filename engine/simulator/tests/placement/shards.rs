@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::BrokerConfig;
 use sakia_io::sim::Crash;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_remote::cost::Verb;
@@ -24,14 +25,18 @@ fn ms(ms: u64) -> Duration {
 }
 
 /// Starts two brokers with four shards each, and creates a topic that both of them replicate.
-fn start(seed: u64, configs: Vec<(&'static str, String)>) -> (Cluster, Vec<TopicPartition>) {
-    let cluster = Cluster::started(seed, &ClusterSpec { shards: 4, configs, ..ClusterSpec::default() });
+fn start(seed: u64, adjust_config: Option<fn(&mut BrokerConfig)>) -> (Cluster, Vec<TopicPartition>) {
+    let cluster = Cluster::started(seed, &ClusterSpec { shards: 4, adjust_config, ..ClusterSpec::default() });
     let admin = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { admin.create_topic("orders", PARTITIONS, 2, &[("min.insync.replicas", "2")]).await };
     cluster.world.block_on(&cluster.client_machine, ms(60_000), creating).expect("topic creation timed out");
     let partitions: Vec<_> = (0..PARTITIONS).map(|partition| ("orders".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     (cluster, partitions)
+}
+
+fn disable_get_hedging(config: &mut BrokerConfig) {
+    config.wal.get_hedge_percent = 0;
 }
 
 fn produce(cluster: &Cluster, history: &Rc<History>, workload: Workload) {
@@ -47,7 +52,7 @@ fn produce_steadily(cluster: &Cluster, history: &Rc<History>, partitions: &[Topi
 
 #[test]
 fn broker_restarts_with_another_number_of_shards() {
-    let (mut cluster, partitions) = start(1, Vec::new());
+    let (mut cluster, partitions) = start(1, None);
     let history = History::new();
     produce_steadily(&cluster, &history, &partitions);
     let acknowledged = || partitions.iter().map(|tp| history.with(tp, |log| log.acknowledged)).collect::<Vec<_>>();
@@ -133,7 +138,7 @@ fn metrics_attribute_traffic_to_the_shard_of_the_connection_and_memory_to_the_ow
 
 #[test]
 fn most_requests_for_partitions_on_four_shards_cross_shards() {
-    let (mut cluster, partitions) = start(5, Vec::new());
+    let (mut cluster, partitions) = start(5, None);
     let history = History::new();
     produce_steadily(&cluster, &history, &partitions);
     cluster.world.run_for(ms(1100));
@@ -148,8 +153,7 @@ fn most_requests_for_partitions_on_four_shards_cross_shards() {
 /// Covers R26.
 #[test]
 fn shards_share_one_download_of_each_object_and_detect_its_corruption() {
-    let configs = vec![("remote.wal.get.hedge.max.percent", "0".to_owned())];
-    let (mut cluster, partitions) = start(2, configs);
+    let (mut cluster, partitions) = start(2, Some(disable_get_hedging));
     let history = History::new();
     produce_steadily(&cluster, &history, &partitions);
     cluster.world.run_for(ms(300));
@@ -169,8 +173,8 @@ fn shards_share_one_download_of_each_object_and_detect_its_corruption() {
 /// The broker starts a new fetch session for each group of logs that it has opened. Covers R26.
 #[test]
 fn restarted_follower_shares_gets_between_its_fetch_sessions() {
-    let configs = vec![("remote.wal.get.hedge.max.percent", "0".to_owned())];
-    let mut cluster = Cluster::started(4, &ClusterSpec { shards: 4, configs, ..ClusterSpec::default() });
+    let spec = ClusterSpec { shards: 4, adjust_config: Some(disable_get_hedging), ..ClusterSpec::default() };
+    let mut cluster = Cluster::started(4, &spec);
     let admin = KafkaClient::new("admin", &cluster.hosts());
     let configs = &[("remote.wal.ack", "object")];
     let creating = async move { admin.create_assigned_topic("orders", vec![vec![1, 2]; 24], configs).await };
@@ -195,8 +199,7 @@ fn restarted_follower_shares_gets_between_its_fetch_sessions() {
 /// Covers R26.
 #[test]
 fn concurrent_uploads_follow_the_load() {
-    let configs = vec![("remote.wal.put.hedge.max.percent", "0".to_owned())];
-    let (mut cluster, partitions) = start(3, configs);
+    let (mut cluster, partitions) = start(3, Some(|config| config.wal.put_hedge_percent = 0));
     let history = History::new();
     cluster.world.run_for(ms(2000));
     cluster.bucket.change_faults(|faults| faults.extra_latency = ms(100));

@@ -33,7 +33,7 @@ impl Survey {
 }
 
 impl PlacementManager {
-    /// Surveys the shards once per `shard.balance.interval.ms`, until they stop.
+    /// Surveys the shards once per `shard_balance_interval`, until they stop.
     pub(in crate::cluster) async fn run_balancer(self: Rc<Self>) {
         let config = &self.context.config;
         let shards = self.context.shards.len();
