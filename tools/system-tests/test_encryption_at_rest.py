@@ -44,7 +44,7 @@ def encrypting(puts):
 def selftest(cluster):
     wait_for("the bucket to start", cluster.ledger, 30, OSError)
     url = cluster.proxied_url(4, "test")
-    return run_binary("sakia", "selftest", "--bucket", url, "--duration", "20ms", variables=cluster.variables)
+    return run_binary("sakia", "selftest", "--bucket", url, "--duration", "20ms", "--json", variables=cluster.variables)
 
 
 @pytest.mark.full

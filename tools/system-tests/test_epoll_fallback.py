@@ -87,8 +87,9 @@ def test_tools_work_and_report_the_driver(sandbox):
     cluster = sandbox.dev_cluster()
     url = s3_url(cluster.base_port, "selftest")
     report = cluster.cli("selftest", "--dir", sandbox.path, "--bucket", url, "--duration", "20ms")
-    assert report["io_driver"] == "epoll" and "seccomp" in report["io_driver_fallback_cause"]
-    assert report["disks"][0]["write_bytes_per_second"] > 0 and report["buckets"]
+    details = {part["name"]: part["details"] for part in report["parts"]}
+    assert details["disk"]["io_driver"] == "epoll" and "seccomp" in details["disk"]["io_driver_fallback_cause"]
+    assert details["disk"]["write_bytes_per_second"] > 0 and details["WAL bucket"]["latencies"]
     assert "falls back to epoll" in run_denied("tune").stdout
 
 

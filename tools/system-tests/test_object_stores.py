@@ -83,10 +83,10 @@ def selftest_through_proxy(sandbox, store, scheme, rules=(), parameters=""):
     proxy = Proxy(store.port, {0: port}, store.CREDENTIALS, sandbox.seed, tls if scheme == "https" else None)
     with proxy, proxy.injecting(*rules):
         result = run_binary("sakia", "selftest", "--bucket", url, "--duration", "1ms", "--json", variables=variables)
-    report = json.loads(result.stdout)
-    assert [error for error in report["errors"] if "failed the conformance check" not in error] == []
+    bucket = json.loads(result.stdout)["parts"][0]
+    assert "conformance check" in bucket["summary"] and "failed to" not in bucket["summary"], bucket["summary"]
     assert store.list_objects(prefix) == []
-    return {check["check"]: check["error"] for check in report["buckets"][0]["conformance"] if check["error"]}
+    return {check["check"]: check["error"] for check in bucket["details"]["conformance"] if check["error"]}
 
 
 def new_cluster(sandbox, store, prefix):

@@ -155,7 +155,8 @@ def test_commands_reach_other_brokers_and_the_http_listeners(dev):
     for command in ["group list", "cluster partitions", "cluster rebalance --dry-run", "tier status", "cost clients"]:
         dev.json(command)
     assert all(broker["shards"] for broker in dev.json("cluster shards")["brokers"])
-    assert len(dev.json("selftest --duration 50ms")["network"]) == 2
+    parts = json.loads(dev.run("selftest --duration 50ms --bucket '' --json").stdout)["parts"]
+    assert [part["status"] for part in parts if part["name"] == "network"] == ["passed"] * 2
 
 
 @pytest.mark.full

@@ -3,14 +3,13 @@
 mod bundle;
 mod elect;
 mod features;
-mod health;
+pub(crate) mod health;
 mod placement;
 pub(crate) mod quorum;
-mod redact;
+pub(crate) mod redact;
 mod restore;
 mod shards;
 pub(crate) mod survey;
-mod validate;
 
 use clap::Subcommand;
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
@@ -49,8 +48,6 @@ pub enum ClusterCommand {
     Elect(elect::ElectArgs),
     /// Save the state of the cluster in an archive for troubleshooting, without secrets or records
     Bundle(bundle::BundleArgs),
-    /// Test the buckets, the drives and the cluster's behavior under faults, and write one report
-    Validate(validate::ValidateArgs),
     /// Even out bytes and leaders over the brokers, for example after adding one
     #[command(after_help = REBALANCE_EXAMPLES)]
     Rebalance(crate::rebalance::RebalanceArgs),
@@ -77,7 +74,6 @@ pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
         ClusterCommand::Health(args) => health::run(&args),
         ClusterCommand::Elect(args) => elect::run(&args),
         ClusterCommand::Bundle(args) => bundle::run(&args),
-        ClusterCommand::Validate(args) => validate::run(&args),
         ClusterCommand::Rebalance(args) => crate::rebalance::rebalance(&args),
         ClusterCommand::Reassignments(args) => crate::rebalance::reassignments(&args),
         ClusterCommand::Features(args) => features::run(&args),

@@ -99,7 +99,7 @@ pub enum AdminCommand {
     /// Inspect WAL objects
     #[command(subcommand)]
     Wal(wal_dump::WalCommand),
-    /// Measure disks, network and buckets, and predict latency and cost
+    /// Test disks, network, buckets and a cluster, and predict latency and cost
     Selftest(selftest::SelftestArgs),
     /// Inspect this host, recommend broker settings, and optionally change kernel settings
     Tune(tune::TuneArgs),

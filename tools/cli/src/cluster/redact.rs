@@ -62,9 +62,9 @@ const RULES: [(&str, &[&str], &str); 8] = [
 ];
 
 /// The number of redacted lines or values, by kind of secret.
-pub(super) type Redactions = BTreeMap<&'static str, usize>;
+pub(crate) type Redactions = BTreeMap<&'static str, usize>;
 
-pub(super) struct Redactor {
+pub(crate) struct Redactor {
     rules: Vec<(&'static str, &'static [&'static str], Regex)>,
     secret_name: Regex,
     jaas_secret: Regex,
@@ -74,7 +74,7 @@ pub(super) struct Redactor {
 }
 
 impl Redactor {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let compile = |pattern: &str| {
             Regex::new(&format!("(?i){}", pattern.replace("NAME", SECRET_NAME))).expect("the pattern is valid")
         };
@@ -88,7 +88,7 @@ impl Redactor {
     }
 
     /// Remembers the secrets among configs or environment variables.
-    pub(super) fn learn(&mut self, values: impl IntoIterator<Item = (String, String)>) {
+    pub(crate) fn learn(&mut self, values: impl IntoIterator<Item = (String, String)>) {
         for (name, value) in values {
             let embedded = self.jaas_secret.captures_iter(&value).chain(self.url_secret.captures_iter(&value));
             for captures in embedded {
@@ -104,7 +104,7 @@ impl Redactor {
         self.known.dedup();
     }
 
-    pub(super) fn redact_text(&self, text: &str, redacted: &mut Redactions) -> String {
+    pub(crate) fn redact_text(&self, text: &str, redacted: &mut Redactions) -> String {
         // The end of a log can begin in the middle of a key.
         let first_marker = text.lines().take(KEY_LINES_MAX).find(|line| line.contains(KEY_MARKER));
         let mut key_lines =
@@ -148,7 +148,7 @@ impl Redactor {
     }
 
     /// Redacts all strings in a value. The keys of its objects must be constants.
-    pub(super) fn redact_json(&self, value: &mut Value, redacted: &mut Redactions) {
+    pub(crate) fn redact_json(&self, value: &mut Value, redacted: &mut Redactions) {
         match value {
             Value::String(text) => *text = self.redact_text(text, redacted),
             Value::Array(items) => items.iter_mut().for_each(|item| self.redact_json(item, redacted)),

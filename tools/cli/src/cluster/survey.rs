@@ -99,7 +99,7 @@ impl Survey {
 }
 
 /// Waits for a thread, and continues its panic if it had one.
-pub(super) fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
+pub(crate) fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 

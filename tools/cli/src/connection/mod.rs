@@ -76,6 +76,13 @@ impl ConnectionArgs {
         Ok(self.bootstrap.get_or_init(|| bootstrap))
     }
 
+    /// Returns whether the command line has a connection argument, or the variable has an address.
+    pub(crate) fn is_given(&self) -> bool {
+        let has_file = self.client.command_config.is_some() || self.client.profile.is_some();
+        let has_address = !self.client.bootstrap_server.is_empty() || bootstrap_variable().is_some();
+        has_file || has_address || !self.client.command_property.is_empty()
+    }
+
     /// Returns the client properties from all sources, including their secrets.
     pub(crate) fn client_properties(&self) -> Result<Properties, CliError> {
         self.client.properties(&ProfileStore::from_environment(), bootstrap_variable(), &[])
@@ -105,13 +112,6 @@ pub struct ClientArgs {
 }
 
 impl ClientArgs {
-    /// Returns whether the command line has any of these arguments, or the variable has an address.
-    pub(crate) fn is_given(&self) -> bool {
-        let has_file = self.command_config.is_some() || self.profile.is_some();
-        let has_address = !self.bootstrap_server.is_empty() || bootstrap_variable().is_some();
-        has_file || has_address || !self.command_property.is_empty()
-    }
-
     /// Reads the properties and the stores that they name. `metrics_urls` are those from the command line.
     pub(crate) fn bootstrap(&self, metrics_urls: &[String]) -> Result<Bootstrap, CliError> {
         let properties = self.properties(&ProfileStore::from_environment(), bootstrap_variable(), metrics_urls)?;

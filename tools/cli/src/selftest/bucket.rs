@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_admin::format;
 use sakia_io::{random_u64, sleep};
+use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::key::{ObjectKey, normalize_prefix};
 use sakia_remote::limits::{TIER_PART_BYTES, TYPICAL_OBJECT_BYTES};
 use sakia_remote::request::{CreateOnly, Put, StoreError};
@@ -16,11 +18,14 @@ use sakia_store::conformance::{Check, ConformanceSuite};
 use sakia_store::open::{OpenError, open};
 use sakia_store::{ObjectStore, StoreFuture, ThreadedStore};
 use serde::Serialize;
+use serde_json::json;
 use usize_cast::FromUsize;
 
 use super::measurement::{Latency, Repetitions, TimeLimit, random_data, repeat};
 use super::prediction::Scenario;
+use super::report::Outcome;
 use crate::error::CliError;
+use crate::output::{align_columns, row};
 use crate::properties::variables;
 use crate::store::{TOOL_ATTEMPT_TIMEOUT, block_on_shard};
 
@@ -35,37 +40,63 @@ const BYTES_MAX: u64 = 1 << 30;
 const RETRIES_MAX: u32 = 2;
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-/// A bucket with two independent clients.
-pub(super) struct BucketTarget {
-    pub(super) url: String,
-    prefix: String,
-    clients: [ThreadedStore; 2],
-}
+const UNREADABLE_SETTINGS: &str = "settings that could not be read";
 
-impl BucketTarget {
-    /// Opens the clients, but sends no request.
-    pub(super) fn open(url: &str, threads: usize) -> Result<Self, CliError> {
-        let open = |threads| {
-            open(url, "store".to_owned(), threads, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(|error| match error {
-                OpenError::Url(error) => CliError::invalid(format!("invalid bucket URL: {}", error.reason())),
-                error => CliError::invalid(format!("cannot open the bucket {url}: {error}")),
-            })
-        };
-        let one = open(threads)?;
-        let two = open(1)?;
-        Ok(Self { url: url.to_owned(), prefix: normalize_prefix(&one.prefix), clients: [one.store, two.store] })
+/// Opens a client and returns it with the prefix of its keys, but sends no request.
+pub(super) fn open_client(url: &str, threads: usize) -> Result<(ThreadedStore, String), CliError> {
+    match open(url, "store".to_owned(), threads, TOOL_ATTEMPT_TIMEOUT, variables()) {
+        Ok(opened) => Ok((opened.store, normalize_prefix(&opened.prefix))),
+        Err(OpenError::Url(error)) => Err(CliError::invalid(format!("invalid bucket URL: {}", error.reason()))),
+        Err(error) => Err(CliError::invalid(format!("cannot open the bucket {url}: {error}"))),
     }
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct BucketResult {
-    pub(super) url: String,
     pub(super) conformance: Vec<CheckResult>,
+    /// The settings that keep deleted objects or expire live ones, as far as the store reveals them.
+    pub(super) findings: Vec<&'static str>,
     /// The latencies with one request in flight, by ascending size.
     pub(super) latencies: Vec<ObjectLatency>,
     pub(super) throughput: Option<BucketThroughput>,
     /// The number of requests that were repeated after a transient failure. The latencies include the retries.
     pub(super) retries: u32,
+    /// The reasons why the test fails.
+    #[serde(skip)]
+    pub(super) problems: Vec<String>,
+}
+
+impl BucketResult {
+    pub(super) fn outcome(&self) -> Outcome {
+        let failures = self.conformance.iter().filter_map(|result| Some((result.check, result.error.as_ref()?)));
+        let mut rows: Vec<_> =
+            failures.map(|(check, error)| row([&"conformance", &format!("FAILED {check}: {error}")])).collect();
+        for latency in &self.latencies {
+            let size = format::bytes(latency.object_bytes as f64);
+            rows.push(row([&format!("PUT {size}"), &latency.put]));
+            rows.push(row([&format!("GET {size}"), &latency.get]));
+        }
+        if let Some(throughput) = self.throughput {
+            let size = format::bytes(throughput.object_bytes as f64);
+            let load = format!("with {} × {size} in flight", throughput.requests_in_flight);
+            rows.push(row([
+                &"upload",
+                &format!("{} {load}", format::byte_rate(throughput.put_bytes_per_second as f64)),
+            ]));
+            rows.push(row([
+                &"download",
+                &format!("{} {load}", format::byte_rate(throughput.get_bytes_per_second as f64)),
+            ]));
+        }
+        if self.retries > 0 {
+            rows.push(row([&"retried requests", &self.retries]));
+        }
+        let mut success = format!("passed all {} conformance checks", self.conformance.len());
+        if !self.findings.is_empty() {
+            success += &format!(", but has {}; see docs/operations/buckets.md", self.findings.join(" and "));
+        }
+        Outcome::judge(&self.problems, success, align_columns(rows, 0..0), json!(self))
+    }
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -90,19 +121,22 @@ pub(super) struct BucketThroughput {
     pub(super) get_bytes_per_second: u64,
 }
 
-/// Returns what could be measured, and a message for everything that failed.
-pub(super) fn measure(
-    target: &BucketTarget,
-    scenario: &Scenario,
-    limit: &TimeLimit,
-) -> (Option<BucketResult>, Vec<String>) {
-    let url = target.url.clone();
-    let prefix = target.prefix.clone();
-    let [one, two] = target.clients.clone();
+/// Tests a bucket with two independent clients. Fails if nothing can be written to it.
+pub(super) fn measure(url: &str, scenario: &Scenario, limit: &TimeLimit) -> Result<BucketResult, CliError> {
+    let (one, prefix) = open_client(url, scenario.wal.store_threads)?;
+    let (two, _) = open_client(url, 1)?;
     let scenario = scenario.clone();
     let limit = limit.clone();
-    let run = move || async move { BucketTest::new(url, &prefix, Rc::new(one), limit).run(&two, &scenario).await };
-    block_on_shard(run).unwrap_or_else(|error| (None, vec![error.to_string()]))
+    block_on_shard(move || async move { BucketTest::new(&prefix, Rc::new(one), limit).run(&two, &scenario).await })?
+}
+
+fn findings(settings: BucketSettings) -> Vec<&'static str> {
+    let keeps_deleted = settings.keeps_deleted.map(|reason| match reason {
+        KeepsDeleted::Versioning => "versioning",
+        KeepsDeleted::SoftDelete(_) => "soft delete",
+        KeepsDeleted::AssumedSoftDelete => UNREADABLE_SETTINGS,
+    });
+    keeps_deleted.into_iter().chain(settings.has_expiry_rule.then_some("an expiry rule")).collect()
 }
 
 /// Describes the failure of the first request, with advice.
@@ -117,7 +151,6 @@ fn explain(error: &StoreError) -> String {
 }
 
 struct BucketTest {
-    url: String,
     /// The prefix of all keys of this run.
     prefix: String,
     store: Rc<dyn ObjectStore>,
@@ -126,13 +159,12 @@ struct BucketTest {
 }
 
 impl BucketTest {
-    fn new(url: String, prefix: &str, store: Rc<dyn ObjectStore>, limit: TimeLimit) -> Self {
+    fn new(prefix: &str, store: Rc<dyn ObjectStore>, limit: TimeLimit) -> Self {
         let prefix = format!("{prefix}selftest-{:016x}/", random_u64());
-        Self { url, prefix, store, limit, retries: Rc::default() }
+        Self { prefix, store, limit, retries: Rc::default() }
     }
 
-    async fn run(&self, second_client: &dyn ObjectStore, scenario: &Scenario) -> (Option<BucketResult>, Vec<String>) {
-        let url = &self.url;
+    async fn run(&self, second_client: &dyn ObjectStore, scenario: &Scenario) -> Result<BucketResult, CliError> {
         let key = ObjectKey::new(&format!("{}first", self.prefix));
         let first = Put { key: key.clone(), parts: vec![Bytes::from_static(b"sakia")], create_only: CreateOnly::No };
         if let Err(error) = with_retries(&self.retries, || self.store.put(first.clone())).await {
@@ -140,29 +172,31 @@ impl BucketTest {
                 // The object may exist, but the bucket is unlikely to respond now.
                 let _ = self.store.delete(vec![key]).await;
             }
-            return (None, vec![format!("cannot write to the bucket {url}: {}", explain(&error))]);
+            return Err(CliError::failed(format!("cannot write to the bucket: {}", explain(&error))));
         }
         let suite = ConformanceSuite { one: &*self.store, two: second_client, prefix: &self.prefix };
-        let mut result = BucketResult { url: url.clone(), ..Default::default() };
-        let mut errors = Vec::new();
+        let mut result = BucketResult::default();
         for check in Check::ALL.into_iter().take_while(|_| !self.limit.is_interrupted()) {
             let error = suite.run(check).await.err().map(|error| error.to_string());
             result.conformance.push(CheckResult { check: check.name(), error });
         }
         let failed: Vec<_> = result.conformance.iter().filter(|one| one.error.is_some()).map(|one| one.check).collect();
         if !failed.is_empty() {
-            errors.push(format!("the bucket {url} failed the conformance check of {}", failed.join(", ")));
+            result.problems.push(format!("failed the conformance check of {}", failed.join(", ")));
         }
         if let Err(error) = self.measure_speed(scenario, &mut result).await {
-            errors.push(format!("failed to measure the bucket {url}: {error}"));
+            result.problems.push(format!("failed to measure the bucket: {error}"));
         }
+        result.findings = self.store.settings().await.map_or(vec![UNREADABLE_SETTINGS], findings);
         result.retries = self.retries.get();
         if suite.clean_up().await.is_err()
             && let Err(error) = suite.clean_up().await
         {
-            errors.push(format!("failed to clean up the bucket {url}: {error}; delete the keys under {}", self.prefix));
+            result
+                .problems
+                .push(format!("failed to clean up the bucket: {error}; delete the keys under {}", self.prefix));
         }
-        (Some(result), errors)
+        Ok(result)
     }
 
     async fn measure_speed(&self, scenario: &Scenario, result: &mut BucketResult) -> Result<(), StoreError> {
@@ -313,10 +347,10 @@ mod tests {
         let test = async move {
             let foreign = ObjectKey::new("wal/cluster/label");
             bucket.overwrite(&foreign, Bytes::from_static(b"label"));
-            let (result, errors) =
-                BucketTest::new("URL".into(), "wal/", Rc::new(one), limit).run(&two, &scenario).await;
+            let result = BucketTest::new("wal/", Rc::new(one), limit).run(&two, &scenario).await.unwrap();
+            let errors = result.problems.join("; ");
             assert_eq!(bucket.object(&foreign).as_deref(), Some(&b"label"[..]), "other objects must stay untouched");
-            (result.unwrap(), errors.join("; "), bucket.keys().len() - 1)
+            (result, errors, bucket.keys().len() - 1)
         };
         world.block_on(&world.machine("tool"), Duration::from_secs(600), test).unwrap()
     }
@@ -331,6 +365,13 @@ mod tests {
     }
 
     #[test]
+    fn versioning_and_expiry_are_reported_without_failing_the_test() {
+        let settings = BucketSettings { keeps_deleted: Some(KeepsDeleted::Versioning), has_expiry_rule: true };
+        let result = BucketResult { findings: findings(settings), ..BucketResult::default() };
+        assert!(result.outcome().summary.contains("conformance checks, but has versioning and an expiry rule"));
+    }
+
+    #[test]
     fn bucket_without_conditional_writes_fails_conformance() {
         let (_, errors, leftovers) = run(Fault::IgnoresCreateOnly);
         assert!(errors.contains("check of conditional writes, concurrent conditional writes"), "{errors}");
@@ -340,7 +381,7 @@ mod tests {
     #[test]
     fn objects_are_deleted_after_an_error_or_an_interrupt() {
         let (_, errors, leftovers) = run(Fault::RejectsLargeObjects);
-        assert_eq!((errors.as_str(), leftovers), ("failed to measure the bucket URL: request rejected: too large", 0));
+        assert_eq!((errors.as_str(), leftovers), ("failed to measure the bucket: request rejected: too large", 0));
         let (result, _, leftovers) = run(Fault::InterruptsAtLargeObjects);
         assert_eq!((result.latencies.len(), result.throughput.is_none(), leftovers), (2, true, 0));
     }

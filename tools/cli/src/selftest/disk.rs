@@ -7,12 +7,15 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use sakia_admin::format;
 use sakia_io::{Arena, BLOCK, File, OpenOptions, fs, now, random_u64};
 use serde::Serialize;
 use usize_cast::FromUsize;
 
 use super::measurement::{Latency, SAMPLES_MAX, TimeLimit, bytes_per_second, random_data, repeat};
+use super::report::Outcome;
 use crate::error::CliError;
+use crate::output::{align_columns, row};
 use crate::store::block_on_shard;
 
 /// The size of a sequential write or read, which is that of the largest chunks of a log's tail.
@@ -24,7 +27,9 @@ const FILE_BYTES_MAX: u64 = 4 << 30;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct DiskResult {
-    pub(super) dir: String,
+    pub(super) io_driver: &'static str,
+    /// The reason why that driver is not io_uring, unless the config asked for that.
+    pub(super) io_driver_fallback_cause: Option<String>,
     /// The rate of sequential direct writes, including a final sync.
     pub(super) write_bytes_per_second: u64,
     /// The rate of sequential direct reads.
@@ -33,6 +38,20 @@ pub(super) struct DiskResult {
     pub(super) write: Latency,
     /// The latency of appending 4 KiB and syncing it, which a batch waits for with `flush.messages=1`.
     pub(super) write_and_sync: Latency,
+}
+
+impl DiskResult {
+    pub(super) fn outcome(&self) -> Outcome {
+        let mut rows = vec![
+            row([&"sequential write", &format::byte_rate(self.write_bytes_per_second as f64)]),
+            row([&"sequential read", &format::byte_rate(self.read_bytes_per_second as f64)]),
+            row([&"4 KiB write", &self.write]),
+            row([&"4 KiB write and sync", &self.write_and_sync]),
+            row([&"I/O driver", &self.io_driver]),
+        ];
+        rows.extend(self.io_driver_fallback_cause.as_ref().map(|cause| row([&"fallback because", cause])));
+        Outcome::passed("measured", align_columns(rows, 0..0), serde_json::json!(self))
+    }
 }
 
 pub(super) fn measure(dir: &Path, limit: &TimeLimit) -> Result<DiskResult, CliError> {
@@ -46,7 +65,7 @@ pub(super) fn measure(dir: &Path, limit: &TimeLimit) -> Result<DiskResult, CliEr
             }
             _ => "",
         };
-        CliError::failed(format!("failed to measure the disk of {}: {error}{hint}", dir.display()))
+        CliError::failed(format!("{error}{hint}"))
     })
 }
 
@@ -60,8 +79,14 @@ async fn measure_dir(dir: &Path, limit: &TimeLimit) -> io::Result<DiskResult> {
     let write = measure_appends(dir, limit, appends_max, false).await?;
     let write_and_sync = measure_appends(dir, limit, appends_max, true).await?;
     let (write_bytes_per_second, read_bytes_per_second) = measure_sequential(dir, limit, file_bytes).await?;
-    let dir = dir.display().to_string();
-    Ok(DiskResult { dir, write_bytes_per_second, read_bytes_per_second, write, write_and_sync })
+    Ok(DiskResult {
+        io_driver: sakia_io::driver_in_use().name(),
+        io_driver_fallback_cause: sakia_io::fallback_cause().map(ToString::to_string),
+        write_bytes_per_second,
+        read_bytes_per_second,
+        write,
+        write_and_sync,
+    })
 }
 
 async fn measure_appends(dir: &Path, limit: &TimeLimit, count_max: u64, syncs: bool) -> io::Result<Latency> {

@@ -1,12 +1,14 @@
 //! The time limit, the statistics and the load loop that the measurements share.
 
 use std::cell::Cell;
+use std::fmt;
 use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use sakia_admin::format;
 use sakia_io::{TaskPriority, fill_random, now, spawn};
 use serde::{Serialize, Serializer};
 use usize_cast::FromUsize;
@@ -56,6 +58,13 @@ impl Latency {
             samples.get(rank.saturating_sub(1)).copied().unwrap_or_default()
         };
         Self { samples: samples.len(), p50: percentile(50), p99: percentile(99), max: percentile(100) }
+    }
+}
+
+impl fmt::Display for Latency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [p50, p99, max] = [self.p50, self.p99, self.max].map(format::duration);
+        write!(f, "p50 {p50:>8}   p99 {p99:>8}   max {max:>8}   {:>5} samples", self.samples)
     }
 }
 

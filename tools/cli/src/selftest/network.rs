@@ -8,6 +8,7 @@ use std::time::Instant;
 use std::{fmt, io, thread};
 
 use bytes::Bytes;
+use sakia_admin::format;
 use sakia_client::{BrokerAddress, Client, ClientError, Connector};
 use sakia_protocol::client::ApiVersions;
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
@@ -16,7 +17,9 @@ use usize_cast::FromUsize;
 
 use super::measurement::{Latency, SAMPLES_MAX, TimeLimit, bytes_per_second};
 use super::peer::{PeerConnection, TRANSFER_BYTES_MAX};
+use super::report::Outcome;
 use crate::error::CliError;
+use crate::output::{align_columns, row};
 
 /// The number of connections in a throughput measurement. Each has one transfer in flight.
 const CONNECTIONS: usize = 8;
@@ -39,25 +42,31 @@ impl fmt::Display for NetworkTarget {
     }
 }
 
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct NetworkResult {
-    pub(super) target: String,
     pub(super) round_trip: Latency,
     pub(super) send_bytes_per_second: u64,
     /// `None` if the target is a broker.
     pub(super) receive_bytes_per_second: Option<u64>,
 }
 
+impl NetworkResult {
+    pub(super) fn outcome(self) -> Outcome {
+        let mut rows = vec![
+            row([&"round trip", &self.round_trip]),
+            row([&"send", &format::byte_rate(self.send_bytes_per_second as f64)]),
+        ];
+        rows.extend(self.receive_bytes_per_second.map(|rate| row([&"receive", &format::byte_rate(rate as f64)])));
+        Outcome::passed("measured", align_columns(rows, 0..0), serde_json::json!(self))
+    }
+}
+
 pub(super) fn measure(target: &NetworkTarget, limit: &TimeLimit) -> Result<NetworkResult, CliError> {
-    let failed = |error: &dyn fmt::Display| format!("failed to measure the network to {target}: {error}");
-    let result = match target {
-        NetworkTarget::Broker { address, connector, .. } => {
-            measure_broker(connector, address, limit).map_err(|error| failed(&error))
-        }
+    match target {
+        NetworkTarget::Broker { address, connector, .. } => Ok(measure_broker(connector, address, limit)?),
         NetworkTarget::Peer(address) => measure_peer(address, limit)
-            .map_err(|error| format!("{}; check that it runs `sakia selftest --listen`", failed(&error))),
-    };
-    Ok(NetworkResult { target: target.to_string(), ..result.map_err(CliError::Failed)? })
+            .map_err(|error| CliError::failed(format!("{error}; check that the peer runs `sakia selftest --listen`"))),
+    }
 }
 
 fn measure_broker(
@@ -75,7 +84,7 @@ fn measure_broker(
     Ok(NetworkResult {
         round_trip: round_trips(limit, connect()?, ping)?,
         send_bytes_per_second: throughput(limit, connect, |client| client.call_with_topic_names(&produce).map(drop))?,
-        ..Default::default()
+        receive_bytes_per_second: None,
     })
 }
 
@@ -85,7 +94,6 @@ fn measure_peer(address: &BrokerAddress, limit: &TimeLimit) -> io::Result<Networ
         round_trip: round_trips(limit, connect()?, |peer| peer.exchange(0, 1))?,
         send_bytes_per_second: throughput(limit, connect, |peer| peer.exchange(TRANSFER_BYTES_MAX, 1))?,
         receive_bytes_per_second: Some(throughput(limit, connect, |peer| peer.exchange(0, TRANSFER_BYTES_MAX))?),
-        ..Default::default()
     })
 }
 

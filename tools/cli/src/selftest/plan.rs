@@ -1,16 +1,15 @@
-//! Turns the arguments and the broker config into the targets to measure. Unusable arguments are rejected here, before
-//! any measurement starts.
+//! Turns the arguments, the broker config and the cluster into the targets to test. Unusable arguments are rejected
+//! here, before any measurement starts.
 
 use std::path::{Path, PathBuf};
 
-use sakia_client::BrokerAddress;
 use sakia_config::BrokerConfig;
 use sakia_remote::url::zones;
 
-use super::SelftestArgs;
-use super::bucket::BucketTarget;
+use super::cluster::Cluster;
 use super::network::NetworkTarget;
 use super::prediction::Scenario;
+use super::{SelftestArgs, bucket};
 use crate::error::CliError;
 use crate::host;
 use crate::properties::{self, Properties};
@@ -25,46 +24,55 @@ const MINIMAL_CONFIG: [(&str, &str); 6] = [
     ("log.dirs", "."),
 ];
 
-/// What to measure, and what to predict.
+/// What to test, and what to predict.
 pub(super) struct Plan {
+    pub(super) cluster: Option<Cluster>,
     pub(super) dirs: Vec<PathBuf>,
     pub(super) network: Vec<NetworkTarget>,
-    /// The buckets, starting with the one to which this broker would write.
-    pub(super) buckets: Vec<BucketTarget>,
+    /// The WAL buckets, starting with the one to which this broker would write.
+    pub(super) wal_urls: Vec<String>,
     pub(super) scenario: Scenario,
 }
 
 impl Plan {
     pub(super) fn new(args: &SelftestArgs) -> Result<Self, CliError> {
-        let plan = Self::without_network(args)?;
-        Ok(Self { network: network_targets(args)?, ..plan })
-    }
-
-    pub(super) fn without_network(args: &SelftestArgs) -> Result<Self, CliError> {
         let mut texts = match &args.config {
             Some(file) => properties::read(Some(file), &[])?,
             None => Properties::from(MINIMAL_CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()))),
         };
         properties::add_overrides(&mut texts, &args.overrides)?;
         let (mut config, _) = BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?;
-        let urls = bucket_urls(args.bucket.as_deref().unwrap_or(&config.wal.url), config.rack.as_deref())?;
-        let has_target = !urls.is_empty() || !args.peers.is_empty() || args.cluster.is_given();
+        let zone = config.rack.as_deref();
+        let mut wal_urls = bucket_urls(args.bucket.as_deref().unwrap_or(&config.wal.url), zone)?;
+        wal_urls.iter().try_for_each(|url| bucket::open_client(url, 1).map(drop))?;
+        let has_cluster = args.connection.is_given() || args.fault_test.faults;
+        let has_target = !wal_urls.is_empty() || !args.peers.is_empty() || has_cluster;
         let dirs = if args.dirs.is_empty() && (args.config.is_some() || !has_target) {
             config.log_dirs.iter().map(|dir| nearest_existing(dir)).collect()
         } else {
             args.dirs.clone()
         };
         dirs.iter().try_for_each(|dir| check_dir(dir))?;
-        if !dirs.is_empty() || !urls.is_empty() {
+
+        let cluster = if has_cluster { Some(Cluster::inspect(args)?) } else { None };
+        let mut network = cluster.as_ref().map_or(Ok(Vec::new()), Cluster::network_targets)?;
+        network.extend(args.peers.iter().cloned().map(NetworkTarget::Peer));
+        if let Some(urls) = cluster.as_ref().and_then(|cluster| cluster.wal_url.as_deref())
+            && wal_urls.is_empty()
+        {
+            wal_urls = bucket_urls(urls, zone)?;
+        }
+
+        if !dirs.is_empty() || !wal_urls.is_empty() || has_cluster {
             crate::io_driver::select(&config)?;
         }
-        config.wal.prices = config.wal_prices_for(urls.first().map_or("", String::as_str));
-        let buckets = urls.iter().map(|url| BucketTarget::open(url, config.wal.store_threads));
+        config.wal.prices = config.wal_prices_for(wal_urls.first().map_or("", String::as_str));
         let default_followers = u32::try_from(config.default_replication_factor - 1).unwrap_or(1).max(1);
         Ok(Self {
+            cluster,
             dirs,
-            buckets: buckets.collect::<Result<_, _>>()?,
-            network: Vec::new(),
+            network,
+            wal_urls,
             scenario: Scenario {
                 rate: args.rate,
                 followers: args.followers.unwrap_or(default_followers),
@@ -96,22 +104,6 @@ fn check_dir(dir: &Path) -> Result<(), CliError> {
     // The trailing `.` makes the call fail for a file too.
     let unusable = |error| CliError::invalid(format!("cannot use the directory {}: {error}", dir.display()));
     dir.join(".").metadata().map(drop).map_err(unusable)
-}
-
-fn network_targets(args: &SelftestArgs) -> Result<Vec<NetworkTarget>, CliError> {
-    let mut targets = Vec::new();
-    if args.cluster.is_given() {
-        let bootstrap = args.cluster.bootstrap(&[])?;
-        let connector = bootstrap.connector.with_default_client_id("sakia-selftest");
-        let mut brokers = bootstrap.connect()?.metadata(Some(&[]))?.brokers;
-        brokers.sort_unstable_by_key(|broker| broker.node_id);
-        for broker in &brokers {
-            let address = BrokerAddress::of(broker)?;
-            targets.push(NetworkTarget::Broker { node_id: broker.node_id, address, connector: connector.clone() });
-        }
-    }
-    targets.extend(args.peers.iter().cloned().map(NetworkTarget::Peer));
-    Ok(targets)
 }
 
 /// Returns the config of a broker that sets only the required keys and `overrides`.

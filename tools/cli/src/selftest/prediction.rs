@@ -13,18 +13,33 @@
 
 use std::time::Duration;
 
-use sakia_admin::format;
+use sakia_admin::format::{self, quantity};
 use sakia_config::WalConfig;
 use sakia_remote::cost::model::{Traffic, Workload, replication_costs};
 use sakia_remote::profile::StoreProfile;
 use serde::Serialize;
+use serde_json::json;
 use usize_cast::FromUsize;
 
+use super::bucket::BucketResult;
+use super::disk::DiskResult;
 use super::measurement::{Latency, serialize_millis};
-use super::report::Report;
+use super::network::NetworkResult;
+use super::report::Outcome;
+use crate::output::{or_none, row, table};
 
 /// A typical round trip between two zones, which is used if the network was not measured.
 const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(1);
+
+/// The inputs of the model.
+#[derive(Default)]
+pub(super) struct Measurements {
+    pub(super) disks: Vec<DiskResult>,
+    pub(super) network: Vec<NetworkResult>,
+    /// The WAL buckets, starting with the one to which the broker would write.
+    pub(super) buckets: Vec<BucketResult>,
+    pub(super) has_failures: bool,
+}
 
 /// The load and the settings of the broker to predict.
 #[derive(Clone)]
@@ -74,6 +89,36 @@ pub(super) struct Prediction {
     pub(super) notes: Vec<String>,
 }
 
+impl Prediction {
+    pub(super) fn outcome(&self) -> Outcome {
+        let mode = |name: &str, mode: &ModePrediction| {
+            let p50 = or_none(mode.latency.map(|latency| format::duration(latency.p50)));
+            let p99 = or_none(mode.latency.map(|latency| format::duration(latency.p99)));
+            row([&name, &p50, &p99, &or_none(mode.dollars_per_month.map(format::dollars))])
+        };
+        let rows = [
+            mode("direct replication", &self.direct),
+            mode("remote WAL", &self.remote_wal),
+            mode("remote.wal.ack=object", &self.object_ack),
+        ];
+        let mut lines = vec![
+            format!(
+                "The remote WAL uploads {:.0} objects of {} per second.",
+                self.puts_per_second,
+                format::bytes(self.object_bytes as f64)
+            ),
+            "Latencies exclude the producer's batching and CPU time. Costs exclude instances and disks.".to_owned(),
+            format!("Prices: {}", self.prices),
+        ];
+        lines.extend_from_slice(&self.notes);
+        let rate = format::byte_rate(self.bytes_per_second as f64);
+        let followers = quantity(self.followers, "follower");
+        let summary = format!("predicted, not measured, for one broker at {rate} with {followers} across zones");
+        let modes = table(&["", "acks=all p50", "acks=all p99", "replication per month"], rows);
+        Outcome::passed(summary, modes + &lines.join("\n"), json!(self))
+    }
+}
+
 #[derive(Debug, Serialize)]
 pub(super) struct ModePrediction {
     /// `None` if the mode needs a bucket and none was measured.
@@ -97,16 +142,16 @@ impl PredictedLatency {
     }
 }
 
-pub(super) fn predict(scenario: &Scenario, report: &Report) -> Prediction {
+pub(super) fn predict(scenario: &Scenario, measured: &Measurements) -> Prediction {
     let stage = |p50, p99| Latency { p50, p99, ..Latency::default() };
-    let round_trip = report.network.iter().map(|target| target.round_trip).max_by_key(|latency| latency.p50);
+    let round_trip = measured.network.iter().map(|target| target.round_trip).max_by_key(|latency| latency.p50);
     let round_trip = round_trip.unwrap_or(stage(ASSUMED_ROUND_TRIP, ASSUMED_ROUND_TRIP));
-    let write = report.disks.iter().map(|disk| disk.write).max_by_key(|latency| latency.p50).unwrap_or_default();
+    let write = measured.disks.iter().map(|disk| disk.write).max_by_key(|latency| latency.p50).unwrap_or_default();
     let window = scenario.window();
     let object_bytes = scenario.object_bytes();
     // Records arrive evenly during a window.
     let wait = stage(window / 2, window * 99 / 100);
-    let latencies = report.buckets.first().map(|bucket| bucket.latencies.as_slice()).unwrap_or_default();
+    let latencies = measured.buckets.first().map(|bucket| bucket.latencies.as_slice()).unwrap_or_default();
     let object = latencies.iter().find(|latency| latency.object_bytes == object_bytes);
 
     let traffic = scenario.traffic();
@@ -130,31 +175,36 @@ pub(super) fn predict(scenario: &Scenario, report: &Report) -> Prediction {
             dollars_per_month: None,
         },
         prices: scenario.wal.prices.source.to_string(),
-        notes: [missing_inputs(report), bottlenecks(scenario, report)].concat(),
+        notes: [missing_inputs(measured), bottlenecks(scenario, measured)].concat(),
     }
 }
 
-fn missing_inputs(report: &Report) -> Vec<String> {
+fn missing_inputs(measured: &Measurements) -> Vec<String> {
     let inputs = [
-        (report.disks.is_empty(), "disk", "--dir or --config", "writes are assumed to take no time"),
-        (report.network.is_empty(), "network", "--peer or --bootstrap-server", "a round trip is assumed to take 1 ms"),
-        (report.buckets.is_empty(), "bucket", "--bucket or remote.wal.storage.url", "its latency is unknown"),
+        (measured.disks.is_empty(), "disk", "--dir or --config", "writes are assumed to take no time"),
+        (
+            measured.network.is_empty(),
+            "network",
+            "--peer or --bootstrap-server",
+            "a round trip is assumed to take 1 ms",
+        ),
+        (measured.buckets.is_empty(), "bucket", "--bucket or remote.wal.storage.url", "its latency is unknown"),
     ];
     let note = |(_, target, options, consequence)| {
         // After an error, the target may have been given and have failed.
-        let hint = if report.errors.is_empty() { format!(" ({options})") } else { String::new() };
+        let hint = if measured.has_failures { String::new() } else { format!(" ({options})") };
         format!("No {target} was measured{hint}, so {consequence}.")
     };
     inputs.into_iter().filter(|(is_missing, ..)| *is_missing).map(note).collect()
 }
 
 /// Returns a warning for each resource that is too slow for the scenario's rate, assuming equally loaded brokers.
-fn bottlenecks(scenario: &Scenario, report: &Report) -> Vec<String> {
+fn bottlenecks(scenario: &Scenario, measured: &Measurements) -> Vec<String> {
     let led = scenario.rate;
     let followed = scenario.rate * u64::from(scenario.followers);
-    let disks = report.disks.iter().map(|disk| disk.write_bytes_per_second).reduce(u64::saturating_add);
-    let network = report.network.iter().map(|target| target.send_bytes_per_second).min();
-    let bucket = report.buckets.first().and_then(|bucket| bucket.throughput);
+    let disks = measured.disks.iter().map(|disk| disk.write_bytes_per_second).reduce(u64::saturating_add);
+    let network = measured.network.iter().map(|target| target.send_bytes_per_second).min();
+    let bucket = measured.buckets.first().and_then(|bucket| bucket.throughput);
     let demands = [
         ("disk writes", disks, led + followed),
         ("network traffic for direct replication", network, followed),
@@ -172,9 +222,7 @@ fn bottlenecks(scenario: &Scenario, report: &Report) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::selftest::bucket::{BucketResult, BucketThroughput, ObjectLatency};
-    use crate::selftest::disk::DiskResult;
-    use crate::selftest::network::NetworkResult;
+    use crate::selftest::bucket::{BucketThroughput, ObjectLatency};
     use crate::selftest::plan::test_config;
 
     fn scenario(megabytes_per_second: u64, overrides: &[(&str, &str)]) -> Scenario {
@@ -190,7 +238,7 @@ mod tests {
     }
 
     /// Returns measurements in which every throughput is 100 MB/s.
-    fn report() -> Report {
+    fn measurements() -> Measurements {
         const RATE: u64 = 100_000_000;
         let network = |round_trip| NetworkResult { round_trip, send_bytes_per_second: RATE, ..Default::default() };
         let bucket = BucketResult {
@@ -205,7 +253,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        Report {
+        Measurements {
             disks: vec![DiskResult { write: latency(10, 50), write_bytes_per_second: RATE, ..Default::default() }],
             network: vec![network(latency(100, 200)), network(latency(500, 800))],
             buckets: vec![bucket],
@@ -226,7 +274,7 @@ mod tests {
 
     #[test]
     fn latency_is_the_sum_of_the_stages() {
-        let prediction = predict(&scenario(30, &[]), &report());
+        let prediction = predict(&scenario(30, &[]), &measurements());
         assert_eq!(micros(&prediction.direct), Some([1010, 1650]));
         assert_eq!(micros(&prediction.remote_wal), Some([16_010, 27_550]));
         assert_eq!(micros(&prediction.object_ack), Some([11_500, 19_700]));
@@ -235,7 +283,7 @@ mod tests {
 
     #[test]
     fn cost_needs_no_measurement() {
-        let prediction = predict(&scenario(30, &[]), &Report::default());
+        let prediction = predict(&scenario(30, &[]), &Measurements::default());
         let dollars = |mode: &ModePrediction| mode.dollars_per_month.unwrap().round();
         // A month has 72,420 GiB, which cross zones twice, or take 259 million PUTs and twice as many GETs.
         // Hedged requests add 1%.
@@ -246,8 +294,8 @@ mod tests {
 
     #[test]
     fn rate_above_a_measured_throughput_is_reported() {
-        let notes = predict(&scenario(40, &[]), &report()).notes;
+        let notes = predict(&scenario(40, &[]), &measurements()).notes;
         assert_eq!(notes, ["Warning: this rate needs 120 MB/s of disk writes, but only 100 MB/s were measured."]);
-        assert_eq!(predict(&scenario(101, &[]), &report()).notes.len(), 4);
+        assert_eq!(predict(&scenario(101, &[]), &measurements()).notes.len(), 4);
     }
 }

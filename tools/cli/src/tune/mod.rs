@@ -112,21 +112,17 @@ pub(crate) fn run(args: &TuneArgs) -> Result<(), CliError> {
     report.result()
 }
 
-/// Returns the findings for this host as JSON, for a support bundle. `config` is a broker's config file.
-pub(crate) fn describe_host(config: Option<&Path>) -> Result<serde_json::Value, CliError> {
+/// Returns the findings for this host, as text and as JSON. `log_dirs` replace those of the broker's `config` file.
+pub(crate) fn describe_host(
+    config: Option<&Path>,
+    log_dirs: &[PathBuf],
+) -> Result<(String, serde_json::Value), CliError> {
     let root = Root::new(Path::new("/")).map_err(CliError::failed)?;
     let plan = BrokerPlan::new(&root, config.map(|file| properties::read(Some(file), &[])).transpose()?)?;
-    let log_dirs: Vec<PathBuf> = plan.log_dirs.iter().filter_map(|dir| std::path::absolute(dir).ok()).collect();
-    serde_json::to_value(inspect(&root, &plan, &log_dirs)).map_err(CliError::failed)
-}
-
-/// Returns what `sakia tune --log-dirs` prints on this host, as text and as JSON.
-pub(crate) fn describe_host_with_dirs(log_dirs: &[PathBuf]) -> Result<(String, serde_json::Value), CliError> {
-    let root = Root::new(Path::new("/")).map_err(CliError::failed)?;
+    let log_dirs = if log_dirs.is_empty() { &plan.log_dirs } else { log_dirs };
     let log_dirs: Vec<PathBuf> = log_dirs.iter().filter_map(|dir| std::path::absolute(dir).ok()).collect();
-    let inspection = inspect(&root, &BrokerPlan::new(&root, None)?, &log_dirs);
-    let report = Report { inspection: Some(inspection), ..Report::default() };
-    Ok((report::text(&report), serde_json::json!(report)))
+    let report = Report { inspection: Some(inspect(&root, &plan, &log_dirs)), ..Report::default() };
+    Ok((report::text(&report), serde_json::json!(report.inspection)))
 }
 
 fn execute(args: &TuneArgs) -> Result<Report, CliError> {

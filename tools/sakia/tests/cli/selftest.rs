@@ -34,18 +34,21 @@ fn measures_every_target_and_leaves_nothing_behind() {
     let output = output.expect("starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("peer 127.0.0.1:1: Connection refused"), "{stderr}");
+    assert!(stderr.ends_with("1 part failed\n"), "{stderr}");
     let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    assert_eq!(report["errors"].as_array().map(Vec::len), Some(1), "{report:#}");
+    // The parts are the host, the disk, the two peers, the bucket and the prediction.
+    let parts = &report["parts"];
+    assert_eq!(parts[2]["target"], "peer 127.0.0.1:1");
+    assert!(parts[2]["summary"].as_str().is_some_and(|text| text.contains("Connection refused")), "{report:#}");
     for path in [
-        "/disks/0/read_bytes_per_second",
-        "/disks/0/write_and_sync/p50_ms",
-        "/network/0/receive_bytes_per_second",
-        "/buckets/0/throughput/get_bytes_per_second",
-        "/prediction/remote_wal/latency/p99_ms",
-        "/prediction/direct/dollars_per_month",
+        "/1/details/read_bytes_per_second",
+        "/1/details/write_and_sync/p50_ms",
+        "/3/details/receive_bytes_per_second",
+        "/4/details/throughput/get_bytes_per_second",
+        "/5/details/remote_wal/latency/p99_ms",
+        "/5/details/direct/dollars_per_month",
     ] {
-        assert!(report.pointer(path).and_then(Value::as_f64).is_some_and(|value| value > 0.0), "{path}: {report:#}");
+        assert!(parts.pointer(path).and_then(Value::as_f64).is_some_and(|value| value > 0.0), "{path}: {report:#}");
     }
     fs::remove_dir(&dir).expect("the directory is empty");
 }
@@ -63,13 +66,19 @@ fn unusable_target_is_rejected_before_any_measurement() {
 #[test]
 fn missing_credentials_are_one_short_error() {
     let output = selftest()
-        .args(["--bucket", "s3://wal/dev?endpoint=http://127.0.0.1:1&region=us-east-1"])
+        .args(["--json", "--bucket", "s3://wal/dev?endpoint=http://127.0.0.1:1&region=us-east-1"])
         .env_clear()
         .envs([("HOME", "/no/such/dir"), ("AWS_EC2_METADATA_DISABLED", "true")])
         .output()
         .expect("starts");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    let error = stderr.lines().last().unwrap_or_default();
-    assert!(error.contains("set AWS_ACCESS_KEY_ID") && error.len() < 300, "{stderr}");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let error = report["parts"][0]["summary"].as_str().unwrap_or_default();
+    assert!(error.contains("set AWS_ACCESS_KEY_ID") && error.len() < 300, "{report:#}");
     assert!(!String::from_utf8_lossy(&output.stdout).contains("--bucket"));
+}
+
+#[test]
+fn former_command_names_its_replacement() {
+    let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(["cluster", "validate"]).output().expect("starts");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("sakia selftest --faults"));
 }

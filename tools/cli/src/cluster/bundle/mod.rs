@@ -86,7 +86,8 @@ pub(super) fn run(args: &BundleArgs) -> Result<(), CliError> {
             archive.add_failure("metadata.json", &error.into());
         }
     }
-    archive.add_json("host.json", tune::describe_host(args.configs.first().map(PathBuf::as_path)));
+    let host = tune::describe_host(args.configs.first().map(PathBuf::as_path), &[]);
+    archive.add_json("host.json", host.map(|(_, findings)| findings));
     for (index, (path, properties)) in args.configs.iter().zip(configs).enumerate() {
         archive.add_properties(&files::entry_name("configs", index, path), properties);
     }

@@ -17,7 +17,7 @@ use sakia_client::BrokerAddress;
 use serde_json::json;
 
 use self::observation::Observation;
-pub(super) use self::report::Report;
+pub(crate) use self::report::Report;
 use super::survey::{Survey, TimeoutArgs, is_unresponsive, parse_timeout};
 use crate::ConnectionArgs;
 use crate::error::CliError;
@@ -100,6 +100,6 @@ fn poll(args: &HealthArgs) -> Result<Report, CliError> {
     }
 }
 
-pub(super) fn check(survey: &Survey) -> Report {
+pub(crate) fn check(survey: &Survey) -> Report {
     Report::new(&Observation::gather(survey), VOTER_LAG_MAX)
 }

@@ -36,9 +36,9 @@ struct Summary {
 }
 
 #[derive(Serialize)]
-pub(in crate::cluster) struct Report {
+pub(crate) struct Report {
     #[serde(flatten)]
-    pub(in crate::cluster) health: Health,
+    pub(crate) health: Health,
     cluster_id: Option<String>,
     /// `None` if no broker responds.
     summary: Option<Summary>,
@@ -75,7 +75,7 @@ impl Report {
         Self { health, cluster_id: None, summary: None }
     }
 
-    pub(in crate::cluster) fn to_text(&self) -> String {
+    pub(crate) fn to_text(&self) -> String {
         let mut text = format!("health      {}\n", self.health.status.name());
         if let Some(Summary { brokers, responding_brokers, active_controller, voters, topics, partitions }) =
             &self.summary

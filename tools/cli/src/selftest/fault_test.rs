@@ -21,12 +21,12 @@ use sakia_protocol::api::error::ErrorCode;
 use serde::Serialize;
 use serde_json::json;
 
-use super::Cluster;
+use super::cluster::Cluster;
 use super::faults::{Fault, Injector, RECOVERY_TIMEOUT};
+use super::parse_rate;
 use super::report::Outcome;
 use crate::cluster::survey::{join, parse_timeout};
 use crate::error::CliError;
-use crate::selftest::parse_rate;
 
 const PARTITIONS: i32 = 12;
 const REPLICAS_MAX: i16 = 3;
@@ -45,14 +45,17 @@ const TRAFFIC_METRICS: [&str; 3] = [
 
 #[derive(Args)]
 pub(super) struct FaultTestArgs {
+    /// Verify the records of temporary topics in the cluster while their leaders and replicas move
+    #[arg(long)]
+    pub(super) faults: bool,
     /// Time for which each of the two fault tests writes; it continues until every kind of fault has happened
-    #[arg(long, value_name = "TIME", default_value = "3m", value_parser = parse_timeout)]
+    #[arg(long, value_name = "TIME", default_value = "3m", value_parser = parse_timeout, requires = "faults")]
     fault_duration: Duration,
     /// Produce rate of the fault tests
-    #[arg(long, value_name = "RATE", default_value = "2MB/s", value_parser = parse_rate)]
+    #[arg(long, value_name = "RATE", default_value = "2MB/s", value_parser = parse_rate, requires = "faults")]
     fault_rate: u64,
     /// Shell command that crashes the broker in $BROKER_ID and $BROKER_HOST; it or a supervisor must restart the broker
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", requires = "faults")]
     pub(super) fault_command: Option<String>,
 }
 
@@ -152,7 +155,7 @@ impl FaultTest<'_> {
             configs.extend(self.cluster.has_tiered_storage.then_some(("remote.storage.enable", "true")));
         }
         NewTopic {
-            name: format!("sakia-validate-{:016x}", u64::from_be_bytes(sakia_client::secure_random())),
+            name: format!("sakia-selftest-{:016x}", u64::from_be_bytes(sakia_client::secure_random())),
             partitions: Some(PARTITIONS),
             replication_factor: Some(self.replicas()),
             configs: configs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
@@ -317,7 +320,7 @@ mod tests {
     use sakia_bench::result::Verification;
 
     use super::*;
-    use crate::cluster::validate::report::Status;
+    use crate::selftest::report::Status;
 
     #[test]
     fn only_a_complete_verification_without_violations_passes() {

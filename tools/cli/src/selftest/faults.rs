@@ -15,7 +15,7 @@ use sakia_client::{Bootstrap, Client, ClientError, ElectionType, NewReassignment
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::metadata::MetadataResponsePartition as Partition;
 
-use super::REQUEST_TIMEOUT;
+use super::cluster::REQUEST_TIMEOUT;
 use crate::cluster::health;
 use crate::cluster::survey::Survey;
 use crate::error::CliError;

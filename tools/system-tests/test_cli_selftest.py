@@ -1,4 +1,4 @@
-"""`sakia cluster validate` against three brokers with tiered storage, and a remote WAL in a directory bucket."""
+"""`sakia selftest` against three brokers with tiered storage, and a remote WAL in a directory bucket."""
 
 import html
 import json
@@ -14,7 +14,7 @@ from support.wait import wait_for
 
 pytestmark = [pytest.mark.full, pytest.mark.timed]
 
-FAULT_TESTS = ("faults, remote.wal.ack=replica", "faults, remote.wal.ack=object")
+FAULT_TESTS = ("remote.wal.ack=replica", "remote.wal.ack=object")
 SHORT = ("--fault-duration", "3s", "--fault-rate", "200kB/s")
 EXIT_FAILURE, EXIT_USAGE = 1, 2
 
@@ -42,24 +42,25 @@ def cluster(module_sandbox):
 
 
 def arguments(sandbox, cluster, *args):
-    return ["cluster", "validate", "-b", cluster.bootstrap, "-o", sandbox.path / "report.html", *args]
+    report = sandbox.path / "report.html"
+    return ["selftest", "-b", cluster.bootstrap, "--faults", "--duration", "200ms", "-o", report, *args]
 
 
 def spawn(sandbox, cluster, *args):
-    return sandbox.spawn("validate", [binary("sakia"), *arguments(sandbox, cluster, "--yes", *args)], cluster.variables)
+    return sandbox.spawn("selftest", [binary("sakia"), *arguments(sandbox, cluster, "--yes", *args)], cluster.variables)
 
 
 def read_parts(sandbox):
-    """Returns the parts of the HTML report by name."""
+    """Returns the parts of the HTML report by their target, or by their name if they have none."""
     page = (sandbox.path / "report.html").read_text()
     assert CREDENTIALS[1] not in page
     report = json.loads(html.unescape(re.search(r'<pre id="json">(.*?)</pre>', page)[1]))
-    return {part["name"]: part for part in report["parts"]}
+    return {part["target"] or part["name"]: part for part in report["parts"]}
 
 
 def assert_cleaned_up(cluster):
     def has_temporary_topics():
-        return "sakia-validate" in json.dumps(cluster.admin("topic", "list"))
+        return "sakia-selftest" in json.dumps(cluster.admin("topic", "list"))
 
     wait_for("the temporary topics to be deleted", lambda: not has_temporary_topics(), 10)
     assert [path for path in cluster.bucket_files() if "selftest-" in path or "sakia-sweep-" in path] == []
@@ -79,10 +80,10 @@ def test_failed_parts_do_not_stop_the_later_ones_and_other_topics_are_untouched(
     assert result.returncode == EXIT_FAILURE and "3 parts failed" in result.stderr, result.stdout + result.stderr
     parts = read_parts(sandbox)
     assert list(parts.values()) == json.loads(result.stdout)["parts"]
-    assert "cannot write to the bucket" in parts["WAL buckets"]["summary"]
+    assert "cannot write to the bucket" in parts[unreachable]["summary"]
     for name in FAULT_TESTS:
         assert parts[name]["summary"] == "the fault command ended with exit status: 7"
-    assert (parts["sweep"]["status"], parts["sweep"]["summary"]) == ("skipped", "pass --log-dirs")
+    assert parts["prediction"]["status"] == "passed" and "sweep" not in parts
     assert cluster.partitions("orders") == before
     assert_cleaned_up(cluster)
 
@@ -111,7 +112,7 @@ def test_all_parts_pass_while_brokers_are_killed(sandbox, cluster):
     drive.mkdir()
     # The test acts as the supervisor. The command ends once the broker has been killed and started.
     command = f"echo $BROKER_ID > {request}.new; mv {request}.new {request}; while [ -e {request} ]; do sleep 0.1; done"
-    sweep = ("--log-dirs", drive, "--sweep-budget", "290s", "--p99", "5s")
+    sweep = ("--dir", drive, "--sweep", "--sweep-budget", "290s", "--p99", "5s")
     process = spawn(sandbox, cluster, *SHORT, *sweep, "--fault-command", command)
     killed = []
 
@@ -123,10 +124,11 @@ def test_all_parts_pass_while_brokers_are_killed(sandbox, cluster):
             request.unlink()
         return not process.is_running()
 
-    wait_for("the validation to end", supervise, 500)
+    wait_for("the test to end", supervise, 500)
     assert process.wait(0) == 0, process.log()
     parts = read_parts(sandbox)
-    assert [part["status"] for part in parts.values()] == ["passed"] * 8 and len(killed) >= len(FAULT_TESTS)
+    assert {part["status"] for part in parts.values()} == {"passed"} and len(killed) >= len(FAULT_TESTS)
+    assert {"disk", "network", "WAL bucket", "tiered storage bucket", "sweep"} < {it["name"] for it in parts.values()}
     for name in FAULT_TESTS:
         details = parts[name]["details"]
         verification = details["load"]["verification"]
