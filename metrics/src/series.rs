@@ -30,17 +30,6 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// Converts a recorded value to the exported unit.
-    pub(crate) fn scale(self, value: u64) -> f64 {
-        let parts = match self {
-            Self::One => 1.0,
-            Self::Thousandth => 1e3,
-            Self::Millionth => 1e6,
-            Self::Billionth => 1e9,
-        };
-        value as f64 / parts
-    }
-
     /// Writes `value` in the exported unit as an exact decimal number.
     pub(crate) fn write(self, out: &mut String, value: i128) -> fmt::Result {
         let digits = match self {

@@ -1,10 +1,8 @@
-//! The memory budget of a broker and its division into pools.
+//! The memory budget of a broker, and how its pools share it.
 //!
-//! Each pool gets a fixed share of `memory.budget.bytes` unless its own key is set, and the shares add up to the
-//! budget. The pool of a disabled feature is not given to the others, so enabling a feature never shrinks a pool.
-//! Producer state, which cannot be evicted, borrows from the log tails and the read cache when its pool is full.
-
-use std::fmt;
+//! Memory that is in use cannot be taken back, so each pool that holds requests, records in flight or state has a fixed
+//! share as its limit. These pools are mostly far below their limits, and the two read caches borrow what they leave
+//! unused. See [`MemoryConfig::cache_capacity`].
 
 use sakia_protocol::codec::REQUEST_ELEMENTS_MAX;
 use usize_cast::IntoUsize;
@@ -18,31 +16,34 @@ pub(crate) const BUDGET_BYTES_MIN: u32 = 128 << 20;
 /// request takes at most a quarter of the budget.
 const BUDGET_BYTES_PER_ELEMENT: usize = 2048;
 
-/// The sizes of a broker's memory pools. Each size is for the whole broker, not for one shard. The sizes are upper
-/// bounds: memory is allocated when it is needed.
+/// A cache keeps at least one part in this many of its limit.
+const CACHE_MIN_DIVISOR: usize = 10;
+
+/// The limits of a broker's memory pools. Each is for the whole broker, not for one shard. Memory is allocated when it
+/// is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MemoryConfig {
     /// `memory.budget.bytes`.
     pub budget_bytes: usize,
-    /// The newest records of all logs (`memory.tail.bytes`).
+    /// The newest records of all logs.
     pub tail_bytes: usize,
     /// Requests that are being received or handled (`queued.max.request.bytes`). It can be smaller than one request.
     pub request_bytes: usize,
-    /// Decoded requests, and responses apart from their records (`memory.handler.bytes`).
+    /// Decoded requests, and responses apart from their records.
     pub handler_bytes: usize,
     /// The number of elements that one request may have (`socket.request.max.elements`).
     pub request_elements_max: usize,
-    /// Producer state and fetch sessions (`memory.client.state.bytes`).
+    /// Producer state and fetch sessions.
     pub client_state_bytes: usize,
-    /// Records in fetch responses that are being read or sent (`memory.response.bytes`).
+    /// Records in fetch responses that are being read or sent.
     pub response_bytes: usize,
-    /// Records that were read from local segments (`memory.read.cache.bytes`).
+    /// Records that were read from local segments.
     pub read_cache_bytes: usize,
-    /// The WAL index (`memory.wal.index.bytes`).
+    /// The WAL index.
     pub wal_index_bytes: usize,
-    /// WAL objects that followers are downloading or a recovery has cached (`memory.wal.download.bytes`).
+    /// WAL objects that followers are downloading or a recovery has cached.
     pub wal_download_bytes: usize,
-    /// Records that were read from tiered storage (`memory.tiered.cache.bytes`).
+    /// Records that were read from tiered storage.
     pub tiered_cache_bytes: usize,
     /// Groups, offsets and transactional IDs (`memory.coordinator.bytes`). They cannot be evicted or made to wait, so
     /// they are not a pool and come on top of the budget.
@@ -50,7 +51,7 @@ pub struct MemoryConfig {
 }
 
 impl MemoryConfig {
-    /// Divides a budget into the default shares.
+    /// Divides a budget. The shares and the least capacities of the caches add up to 97%.
     pub(crate) fn divide(budget_bytes: usize) -> Self {
         let percent = |share: usize| budget_bytes * share / 100;
         Self {
@@ -59,12 +60,12 @@ impl MemoryConfig {
             request_bytes: percent(10),
             handler_bytes: percent(5),
             request_elements_max: (budget_bytes / BUDGET_BYTES_PER_ELEMENT).min(REQUEST_ELEMENTS_MAX),
-            client_state_bytes: percent(7),
+            client_state_bytes: percent(12),
             response_bytes: percent(15),
-            read_cache_bytes: percent(8),
+            read_cache_bytes: percent(50),
             wal_index_bytes: percent(5),
             wal_download_bytes: percent(5),
-            tiered_cache_bytes: percent(10),
+            tiered_cache_bytes: percent(50),
             coordinator_bytes: percent(25),
         }
     }
@@ -75,30 +76,13 @@ impl MemoryConfig {
         self.budget_bytes / 10
     }
 
-    /// Returns the total size of the pools, which exceeds the budget only if a key raises a pool above its share.
-    pub fn total_bytes(&self) -> usize {
-        self.pools().iter().map(|(_, bytes)| bytes).sum()
-    }
-
-    fn pools(&self) -> [(&'static str, usize); 9] {
-        [
-            ("log tails", self.tail_bytes),
-            ("requests", self.request_bytes),
-            ("handlers", self.handler_bytes),
-            ("client state", self.client_state_bytes),
-            ("responses", self.response_bytes),
-            ("read cache", self.read_cache_bytes),
-            ("WAL index", self.wal_index_bytes),
-            ("WAL downloads", self.wal_download_bytes),
-            ("tiered storage cache", self.tiered_cache_bytes),
-        ]
-    }
-}
-
-impl fmt::Display for MemoryConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pools = self.pools().map(|(name, bytes)| format!("{name} {} MiB", bytes >> 20));
-        write!(f, "{} MiB ({})", self.budget_bytes >> 20, pools.join(", "))
+    /// Returns the capacity of a cache on one of `shards`, given its limit and what that shard's other pools hold.
+    ///
+    /// It is half of what they leave of the budget. The other half lets them grow until the next call shrinks the cache.
+    pub fn cache_capacity(&self, limit_bytes: usize, shards: usize, other_bytes: usize) -> usize {
+        let unused_bytes = (self.budget_bytes / shards).saturating_sub(other_bytes);
+        let limit_bytes = limit_bytes / shards;
+        (unused_bytes / 2).clamp(limit_bytes / CACHE_MIN_DIVISOR, limit_bytes)
     }
 }
 
@@ -121,22 +105,39 @@ mod tests {
     use crate::broker::tests::{read, read_on};
 
     #[test]
-    fn default_budget_follows_the_memory_and_the_pools_fill_it() {
+    fn default_budget_follows_the_memory() {
         for (memory_mib, budget_mib) in [(64, 128), (512, 256), (3000, 1024), (16_384, 4096), (1 << 20, 1 << 18)] {
             let memory = read_on(HostResources { cpus: 4, memory_bytes: memory_mib << 20 }, &[]).unwrap().memory;
             assert_eq!(memory.budget_bytes, budget_mib << 20);
-            assert!(memory.budget_bytes.checked_sub(memory.total_bytes()).is_some_and(|unused| unused < 10));
         }
     }
 
     #[test]
-    fn key_of_a_pool_overrides_only_its_share() {
+    fn caches_take_what_the_other_pools_leave_and_all_fit_into_the_budget() {
+        let memory = MemoryConfig::divide(2000);
+        let capacity = |other_bytes| memory.cache_capacity(memory.read_cache_bytes, 2, other_bytes);
+        assert_eq!([0, 400, 900, 5000].map(capacity), [500, 300, 50, 50]);
+        let pools = [
+            memory.tail_bytes,
+            memory.request_bytes,
+            memory.handler_bytes,
+            memory.client_state_bytes,
+            memory.response_bytes,
+            memory.wal_index_bytes,
+            memory.wal_download_bytes,
+            memory.cache_capacity(memory.read_cache_bytes, 1, usize::MAX),
+            memory.cache_capacity(memory.tiered_cache_bytes, 1, usize::MAX),
+        ];
+        assert_eq!(pools.iter().sum::<usize>(), 1940);
+    }
+
+    #[test]
+    fn kafkas_key_for_requests_overrides_only_their_share() {
         let budget = ("memory.budget.bytes", "1000000000");
         let shares = read(&[budget]).unwrap().memory;
         assert_eq!((shares.tail_bytes, shares.request_bytes), (350_000_000, 100_000_000));
         let raised = read(&[budget, ("queued.max.request.bytes", "300000000")]).unwrap().memory;
         assert_eq!(raised, MemoryConfig { request_bytes: 300_000_000, ..shares });
-        assert_eq!(raised.total_bytes(), 1_200_000_000);
     }
 
     #[test]

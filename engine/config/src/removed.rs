@@ -16,6 +16,19 @@ const REMOVED_KEYS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "Set `memory.budget.bytes` instead, which all pools share.",
+        &[
+            "memory.client.state.bytes",
+            "memory.handler.bytes",
+            "memory.read.cache.bytes",
+            "memory.response.bytes",
+            "memory.tail.bytes",
+            "memory.tiered.cache.bytes",
+            "memory.wal.download.bytes",
+            "memory.wal.index.bytes",
+        ],
+    ),
+    (
         "It was replaced by `remote.wal.price.overrides`, with a value such as `puts.1000:0.005,read.gib:0`.",
         &[
             "remote.wal.price.cross.zone.gib",
@@ -71,6 +84,7 @@ mod tests {
         for name in REMOVED_KEYS.iter().flat_map(|(_, names)| *names) {
             let message = read(&[(name, "1")]).unwrap_err().to_string();
             match message.split('`').nth(3) {
+                _ if name.starts_with("http.console.") => assert!(message.contains("`sakia console`"), "{message}"),
                 Some(replacement) => assert!(find_key(BROKER_KEYS, replacement).is_some(), "{message}"),
                 None => assert!(message.contains("is fixed at"), "{message}"),
             }

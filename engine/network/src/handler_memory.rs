@@ -1,5 +1,5 @@
-//! The memory budget for decoded requests and for responses (`memory.handler.bytes`), and the placement of the work
-//! that grows with them. See docs/design/connections.md and docs/design/scheduling.md.
+//! The memory budget for decoded requests and for responses, and the placement of the work that grows with them.
+//! See docs/design/connections.md and docs/design/scheduling.md.
 //!
 //! A request reserves an estimate before it is decoded, and its handler adds to it before it builds a response that the
 //! size of the request does not explain. The connection replaces the estimate with the size of the encoded response,
@@ -82,7 +82,7 @@ impl HandlerMemory {
             regular: Pool::new(capacity_bytes / 2),
             large: Pool::new(capacity_bytes / 8 * 3),
             brokers: Pool::new(capacity_bytes / 8),
-            capacity_gauge: limits.gauge("memory.handler.bytes"),
+            capacity_gauge: limits.gauge("memory.budget.bytes (handlers)"),
             elements_max,
             elements_gauge: limits.gauge("socket.request.max.elements"),
         }

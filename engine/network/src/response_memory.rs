@@ -1,4 +1,4 @@
-//! A shard's share of `memory.response.bytes`. See docs/design/read-path.md.
+//! A shard's share of the response memory. See docs/design/read-path.md.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -27,7 +27,7 @@ pub const TRANSFER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// resume.
 pub const TRANSFER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The exact tier of the WAL index gets one part in this many of `memory.wal.index.bytes` (R8).
+/// The exact tier of the WAL index gets one part in this many of its memory (R8).
 ///
 /// Exact entries, about 60,000 in 8 MiB, let caught-up followers read only the byte ranges that they need. Older slices
 /// move to the compact tier at one or two bytes each, about 40 million in 56 MiB. When the whole index is full, the

@@ -145,7 +145,7 @@ pub struct WalIndex {
 }
 
 impl WalIndex {
-    /// Creates an empty index for broker `me`. `bytes_max` is this shard's share of `memory.wal.index.bytes`.
+    /// Creates an empty index for broker `me`. `bytes_max` is this shard's share of the memory for the WAL index.
     ///
     /// The index is not persisted, so records from before a restart use direct replication.
     pub fn new(me: BrokerId, bytes_max: usize) -> Self {

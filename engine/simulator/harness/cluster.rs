@@ -48,6 +48,8 @@ pub struct Node {
     /// The result of the probe of the WAL buckets, for the next start.
     pub store_capabilities: StoreCapabilities,
     config: Arc<BrokerConfig>,
+    /// The source of `config`. See [`parse_config`].
+    properties: BTreeMap<String, String>,
     running: Option<ServerHandle>,
     /// The key prefixes in the WAL buckets and in tiered storage, for the next start.
     pub wal_prefix: &'static str,
@@ -449,9 +451,29 @@ pub struct RequestCounts {
     pub without_response: u64,
 }
 
+/// Reads a node's config. A key that begins with `pool.` sets the limit of one memory pool in bytes, as no user can.
+fn parse_config(properties: &BTreeMap<String, String>) -> BrokerConfig {
+    let (pools, keys): (BTreeMap<_, _>, _) =
+        properties.clone().into_iter().partition(|(key, _)| key.starts_with("pool."));
+    let (mut config, _) = BrokerConfig::from_properties(&keys).expect("simulator configuration should be valid");
+    for (key, bytes) in pools {
+        let limit = match key.as_str() {
+            "pool.tail" => &mut config.memory.tail_bytes,
+            "pool.handler" => &mut config.memory.handler_bytes,
+            "pool.client.state" => &mut config.memory.client_state_bytes,
+            "pool.response" => &mut config.memory.response_bytes,
+            "pool.wal.index" => &mut config.memory.wal_index_bytes,
+            "pool.wal.download" => &mut config.memory.wal_download_bytes,
+            "pool.tiered.cache" => &mut config.memory.tiered_cache_bytes,
+            other => panic!("there is no {other}"),
+        };
+        *limit = bytes.parse().expect("the limit of a pool is a number");
+    }
+    config
+}
+
 impl Node {
     fn new(world: &World, id: i32, name: &str, props: BTreeMap<String, String>) -> Self {
-        let (configs, _) = BrokerConfig::from_properties(&props).expect("simulator configuration should be valid");
         let store_capabilities = StoreCapabilities::default();
         store_capabilities.set(ObjectAckSupport::AllTopics);
         Self {
@@ -459,7 +481,8 @@ impl Node {
             machine: world.machine(name),
             is_read_replica: false,
             store_capabilities,
-            config: Arc::new(configs),
+            config: Arc::new(parse_config(&props)),
+            properties: props,
             running: None,
             wal_prefix: PREFIX,
             tier_prefix: "tier",
@@ -476,9 +499,8 @@ impl Node {
 
     /// Changes keys of `server.properties` for the next start.
     pub fn set_properties(&mut self, pairs: &[(&str, &str)]) {
-        let mut props = self.config.properties.clone();
-        props.extend(pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
-        self.config = Arc::new(BrokerConfig::from_properties(&props).expect("the configuration should be valid").0);
+        self.properties.extend(pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+        self.config = Arc::new(parse_config(&self.properties));
     }
 
     fn lose_disk(&mut self, world: &World) {
@@ -652,7 +674,7 @@ const DEFAULT_CONFIGS: &[(&str, &str)] = &[
     // Most tests follow records through the bucket, at loads for which direct replication would be cheaper.
     ("remote.wal.adaptive.enable", "false"),
     ("remote.wal.object.allow.untiered", "true"),
-    ("memory.tail.bytes", "67108864"),
+    ("pool.tail", "67108864"),
 ];
 
 const SHORT_TIMEOUTS: &[(&str, &str)] = &[

@@ -181,7 +181,7 @@ impl Scenario {
 
     fn with_large_producer_state(mut self, random: &mut Random) -> Self {
         let topic = self.add_topic("wide", 24, 3, &[]);
-        self.spec.configs.push(("memory.client.state.bytes", "1048576".to_owned()));
+        self.spec.configs.push(("pool.client.state", "1048576".to_owned()));
         self.fleets = vec![pipelined(idempotent_fleet(&[topic], random.within(150..200), 24, 2 * SECOND..5 * SECOND))];
         self
     }

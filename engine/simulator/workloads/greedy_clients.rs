@@ -23,8 +23,7 @@ use crate::harness::scenario::{Scenario, Simulation};
 /// Separates the random stream of the pool sizes from that of the rest of the scenario.
 const STREAM: u64 = 0x7072_6573_7375_7265;
 
-const POOLS: [&str; 4] =
-    ["memory.handler.bytes", "memory.client.state.bytes", "memory.response.bytes", "memory.tiered.cache.bytes"];
+const POOLS: [&str; 4] = ["pool.handler", "pool.client.state", "pool.response", "pool.tiered.cache"];
 
 const CLIENTS: usize = 3;
 

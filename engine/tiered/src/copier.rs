@@ -63,6 +63,10 @@ pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
     check_contiguous(state, copied_before)?;
     let base = from.max(segment.base);
     task.check_leader()?;
+    assert!(
+        copied_before <= Some(base) && base < segment.next,
+        "a copy must add records after the previous remote segment"
+    );
     if state.catalog.borrow().len() >= MAX_SEGMENTS_PER_PARTITION {
         return Err(TieringError::TooManySegments(MAX_SEGMENTS_PER_PARTITION));
     }
@@ -123,6 +127,7 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
     verify_upload(&*service.store, service.key_space().segment_prefix(&key, &segment), &objects).await?;
     task.check_leader()?;
     check_contiguous(state, copied_before)?;
+    assert!(closed.next <= state.partition.high_watermark(), "only committed records may be tiered");
     task.publish_state(segment.id, SegmentState::CopyFinished, Some(CopiedSizes { length, manifest_length })).await?;
     if state.copied_end() < Some(closed.next) {
         return Err(TieringError::DeletedAfterCopy);
@@ -165,6 +170,7 @@ async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Res
             break;
         }
         let next = read.next;
+        assert!(offset < next && next <= segment.next, "each part must advance within its segment");
         let (part, is_transactional, chunks) = blocking(move || {
             let is_transactional = read.bytes.iter().any(|chunk| has_transactional_batch(chunk));
             (validate_part(&read.bytes, next, block_bytes), is_transactional, read.bytes)

@@ -16,7 +16,7 @@
 
 mod entries;
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
@@ -99,7 +99,7 @@ pub(crate) struct RemoteReadCache {
     store: Rc<dyn ObjectStore>,
     handle: StoreHandle,
     key_space: OnceCell<TieredKeySpace>,
-    max_bytes: usize,
+    max_bytes: Cell<usize>,
     quota: Arc<RateLimiter>,
     entries: RefCell<Entries>,
     /// The downloads that have not been admitted, oldest first. `run_queue` runs while this is not empty, and is the
@@ -171,7 +171,7 @@ impl RemoteReadCache {
             store,
             handle,
             key_space: OnceCell::new(),
-            max_bytes,
+            max_bytes: Cell::new(max_bytes),
             quota,
             entries: RefCell::default(),
             queue: RefCell::default(),
@@ -194,13 +194,13 @@ impl RemoteReadCache {
 
     /// Returns the size limit of a GET, unless a single block is larger.
     pub fn max_get_bytes(&self) -> usize {
-        (self.max_bytes / GETS_PER_CACHE_MIN).min(TIER_PART_BYTES)
+        (self.max_bytes.get() / GETS_PER_CACHE_MIN).min(TIER_PART_BYTES)
     }
 
     /// Returns the size of a GET that leaves space for other readers. It falls as more of them share the cache.
     pub fn fair_get_bytes(&self) -> usize {
         let mut entries = self.entries.borrow_mut();
-        self.max_bytes.saturating_sub(entries.pinned_bytes()) / (RESERVE_DIVISOR + entries.loading_count())
+        self.max_bytes.get().saturating_sub(entries.pinned_bytes()) / (RESERVE_DIVISOR + entries.loading_count())
     }
 
     /// Whether a reader that holds `held_bytes` may download `length` more bytes before it needs them.
@@ -210,14 +210,14 @@ impl RemoteReadCache {
     pub fn has_spare(&self, requester: &Requester, held_bytes: usize, length: usize) -> bool {
         let pinned = self.entries.borrow_mut().pinned_bytes();
         let spare = self.unreserved_bytes().saturating_sub(pinned + length);
-        held_bytes + length <= (2 * spare).min(self.max_bytes / 2)
+        held_bytes + length <= (2 * spare).min(self.max_bytes.get() / 2)
             && self.queue.borrow().is_empty()
             && self.quota.throttle_time(now().as_duration()).is_zero()
             && requester.throttle_time().is_zero()
     }
 
     fn unreserved_bytes(&self) -> usize {
-        self.max_bytes - self.max_bytes / RESERVE_DIVISOR
+        self.max_bytes.get() - self.max_bytes.get() / RESERVE_DIVISOR
     }
 
     /// Looks up the manifest of a segment, and downloads it on a miss. `wake` is called when the caller should retry.
@@ -453,16 +453,20 @@ impl RemoteReadCache {
             return false;
         }
         let mut entries = self.entries.borrow_mut();
-        let reserve = self.max_bytes / RESERVE_DIVISOR;
+        let reserve = self.max_bytes.get() / RESERVE_DIVISOR;
         let reserve_used = entries.pinned_bytes().saturating_sub(self.unreserved_bytes());
         // Waiting for space is backpressure. The limit is reached only when records are evicted before they are read.
         self.metrics.cache_limit.record(reserve_used.min(reserve.saturating_sub(1)), reserve);
         let size = download.size();
-        let shrunk = entries.shrink_to(self.max_bytes.saturating_sub(size)).or_else(|| {
+        let shrunk = entries.shrink_to(self.max_bytes.get().saturating_sub(size)).or_else(|| {
             // One very large entry is held in addition to the capacity. It would otherwise block the queue, first while
             // it waits for an almost empty cache, and then until it has been read.
             let largest = entries.largest_pinned_size().max(size);
-            if largest > self.max_bytes / 2 { entries.shrink_to(self.max_bytes + largest - size) } else { None }
+            if largest > self.max_bytes.get() / 2 {
+                entries.shrink_to(self.max_bytes.get() + largest - size)
+            } else {
+                None
+            }
         });
         let Some(was_pinned) = shrunk else { return false };
         if was_pinned {
@@ -520,6 +524,14 @@ impl RemoteReadCache {
         }
     }
 
+    /// Changes the capacity. Pinned entries stay, so further downloads may have to wait until those have been read.
+    pub fn set_capacity(&self, max_bytes: usize) {
+        self.max_bytes.set(max_bytes);
+        let mut entries = self.entries.borrow_mut();
+        let retained_bytes = max_bytes.max(entries.pinned_bytes());
+        entries.shrink_to(retained_bytes);
+    }
+
     /// Returns the number of bytes that are cached or reserved for downloads.
     pub fn in_use(&self) -> usize {
         self.entries.borrow().bytes()
@@ -528,7 +540,7 @@ impl RemoteReadCache {
     /// Returns the number of queued downloads, and the fraction of the capacity that downloads in flight have not
     /// reserved.
     pub fn load(&self) -> (usize, f64) {
-        let reserved = self.entries.borrow().loading_bytes() as f64 / self.max_bytes as f64;
+        let reserved = self.entries.borrow().loading_bytes() as f64 / self.max_bytes.get() as f64;
         (self.queue.borrow().len(), (1.0 - reserved).max(0.0))
     }
 

@@ -39,7 +39,7 @@ use crate::read_cache::RemoteReadCache;
 use crate::reader::SegmentReader;
 use crate::{RemoteSegment, TieredStorageResources, disabling, expiration, orphan_cleanup};
 
-/// The minimum capacity of one shard's read cache, which applies if its share of `memory.tiered.cache.bytes` is less.
+/// The minimum capacity of one shard's read cache.
 const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 1 << 20;
 
 /// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers.
@@ -177,6 +177,11 @@ impl TieredStorage {
     /// Returns the size of this shard's read cache.
     pub fn cached_bytes(&self) -> usize {
         self.read_cache.in_use()
+    }
+
+    /// Changes the capacity of the read cache, and evicts the records that no longer fit and that no reader awaits.
+    pub fn set_cache_capacity(&self, bytes: usize) {
+        self.read_cache.set_capacity(bytes.max(MIN_READ_CACHE_BYTES_PER_SHARD));
     }
 
     /// Whether everything below `offset` was copied to tiered storage and has since been deleted there.

@@ -44,7 +44,7 @@ declare_metrics! {
         pub copy_idle_ratio: Gauges =
             idle_ratio("kafka_log_remote_remotelogmanager_remotelogmanagertasksavgidle_percent")
                 .kafka("kafka.log.remote:type=RemoteLogManager,name=RemoteLogManagerTasksAvgIdlePercent"),
-        pub cache_limit: LimitGauge => |registry| registry.limits().gauge("memory.tiered.cache.bytes"),
+        pub cache_limit: LimitGauge => |registry| registry.limits().gauge("memory.budget.bytes (tiered cache)"),
         timeout_limit: LimitGauge => |registry| registry.limits().gauge("remote.log.storage.request.timeout.ms"),
         /// The duration of the slowest successful transfer that has not been published yet.
         slowest_transfer_ms: AtomicU64 => |_| AtomicU64::default(),

@@ -90,8 +90,15 @@ fn first_epoch_batches(from: Offset, read: &LogRead) -> Vec<LeasedBatches> {
 
 async fn upload(wal: Rc<RemoteWal>, partition: Rc<Partition>, id: FillId, ranges: Vec<ReadyRange>, _permit: Permit) {
     let base = ranges.first().expect("a fill object has records").base;
+    let next = ranges.last().expect("a fill object has records").next;
     match wal.slice_reader.request(|reply| CombinerMessage::UploadFill { ranges, reply }).await {
-        Ok(Some(slice)) => update_fill(&partition, id, |fill| fill.on_uploaded(slice)),
+        Ok(Some(slice)) => {
+            assert!(
+                slice.base == base && slice.next == next,
+                "a fill object must hold exactly the requested records (R30)"
+            );
+            update_fill(&partition, id, |fill| fill.on_uploaded(slice));
+        }
         Ok(None) | Err(_) => {
             // For twice as long as an upload may take, the shard's new replicas are served like other followers, which
             // includes direct replication (R12).

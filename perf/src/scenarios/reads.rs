@@ -20,7 +20,7 @@ use crate::runner::{Trial, fill, measure, measure_beside, repeat_until, run_opti
 
 const GROUPS: usize = 5;
 const BROKER_CONFIGS: &[&str] =
-    &["memory.tail.bytes=134217728", "offsets.topic.replication.factor=1", "group.initial.rebalance.delay.ms=0"];
+    &["memory.budget.bytes=384MiB", "offsets.topic.replication.factor=1", "group.initial.rebalance.delay.ms=0"];
 
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let cpus = CpuSets::detect()?;

@@ -39,7 +39,7 @@ impl TieredCluster {
             "remote.log.storage.system.enable=true",
             "remote.log.manager.task.interval.ms=500",
             "log.retention.check.interval.ms=500",
-            "memory.tiered.cache.bytes=67108864",
+            "memory.budget.bytes=192MiB",
             "shards=1",
             &format!("remote.log.metrics.cost.attribution.enabled={has_attribution}"),
         ]);

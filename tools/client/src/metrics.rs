@@ -123,7 +123,7 @@ fn request_metrics(
     name_prefixes: Option<&[&str]>,
 ) -> Result<DescribeMetricsResponse, ClientError> {
     let name_prefixes = name_prefixes.map(|prefixes| prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
-    let request = DescribeMetricsRequest { name_prefixes, ..Default::default() };
+    let request = DescribeMetricsRequest { name_prefixes };
     let response = client.call_with_version(&request, 0)?;
     let is_too_large = response.error_code == ErrorCode::MessageTooLarge.code();
     let hint = "they exceed the size limit of a response; read them from the broker's HTTP port";

@@ -193,23 +193,13 @@ fn startup_message(config: &BrokerConfig) -> String {
     parts.join(", ")
 }
 
-/// Logs the division of the memory budget, and warns if the pools exceed the budget or the available memory.
+/// Logs the memory budget, and warns if it exceeds the available memory.
 fn log_memory_budget(config: &BrokerConfig) {
-    let memory = &config.memory;
     let available_mib = config.host.memory_bytes >> 20;
-    info!(available_mib, "memory budget is {memory}");
-    let pools_mib = memory.total_bytes() >> 20;
-    let budget_mib = memory.budget_bytes >> 20;
-    if pools_mib > available_mib {
-        warn!(
-            pools_mib,
-            available_mib, "the memory pools exceed the available memory; lower memory.budget.bytes or a pool's size"
-        );
-    } else if pools_mib > budget_mib {
-        warn!(
-            pools_mib,
-            budget_mib, "the memory pools exceed the budget; raise memory.budget.bytes or lower a pool's size"
-        );
+    let budget_mib = config.memory.budget_bytes >> 20;
+    info!(available_mib, "memory budget is {budget_mib} MiB");
+    if budget_mib > available_mib {
+        warn!(budget_mib, available_mib, "the memory budget exceeds the available memory; lower memory.budget.bytes");
     }
 }
 

@@ -47,7 +47,7 @@ use crate::quota::FetchThrottle;
 /// The upper bound on a consumer's `max_wait_ms`.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The minimum share of `memory.response.bytes` per shard.
+/// The minimum share of the response memory per shard.
 pub(super) const CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN: usize = 1 << 20;
 
 /// The smallest memory grant for a fetch that cannot get all it requested. If less is available, the fetch waits.

@@ -35,7 +35,7 @@ declare_metrics! {
         pub(super) bad_connections: Counter = metric("sakia_bad_connections_total"),
         pub(super) forwarded_request_bytes: LimitGauge =>
             |registry| registry.limits().gauge("max.forwarded.request.bytes"),
-        pub(super) response_bytes: LimitGauge => |registry| registry.limits().gauge("memory.response.bytes"),
+        pub(super) response_bytes: LimitGauge => |registry| registry.limits().gauge("memory.budget.bytes (responses)"),
         pub(super) authorization_denials: Counters => AccessControl::register_metrics,
         /// Started requests whose responses are queued behind earlier responses on the same connection.
         pub(super) response_queue_size: Gauges = metric("kafka_network_requestchannel_responsequeuesize")

@@ -121,8 +121,8 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
         HandlerMemory::new(config.memory.handler_bytes, config.memory.request_elements_max, registry.limits());
     let producer_budget = ProducerBudget::new(
         config.memory.client_state_bytes / 4 * 3,
-        config.memory.tail_bytes + config.memory.read_cache_bytes,
-        registry.limits().gauge("memory.client.state.bytes"),
+        config.memory.tail_bytes,
+        registry.limits().gauge("memory.budget.bytes (producer state)"),
     );
     let replication_quotas = ReplicationQuotas::default();
     let shards = inboxes.shards.into_iter().enumerate().map(|(number, inbox)| ShardStart {

@@ -53,7 +53,6 @@ use self::error::ServerError;
 use crate::server::broker::run_broker;
 use crate::server::combined::run_combined;
 use crate::server::controller::run_controller;
-use crate::server::http::{HttpHandler, HttpSecurity};
 use crate::server::status::NodeStatus;
 pub use sakia_replica::replica_manager::ShutdownProgress;
 use sakia_tiered::TieredStoreFactory;

@@ -235,7 +235,9 @@ impl Shard {
             metrics.mailbox_size.with(&[&label]).set(to_gauge_value(self.mailbox.len()));
             let sample = TimeSample::take();
             let times = sample.since(&std::mem::replace(&mut previous, sample));
-            self.metrics.shards.publish(&label, times, &self.state());
+            let state = self.state();
+            self.resize_caches(state.memory.iter().map(|(_, bytes)| bytes).sum());
+            self.metrics.shards.publish(&label, times, &state);
             if let Some(ratio) = times.idle_ratio() {
                 for family in &metrics.idle {
                     family.with(&[&label]).set(millionths(ratio));
@@ -252,6 +254,20 @@ impl Shard {
                 metrics.state.set(state as i64);
             }
             sleep(METRICS_INTERVAL).await;
+        }
+    }
+
+    /// Lets each cache borrow from the memory that the shard's pools, which hold `used_bytes`, leave unused.
+    fn resize_caches(&self, used_bytes: usize) {
+        let memory = &self.replicas.config.memory;
+        let shards = self.replicas.placement.shard_count();
+        let capacity = |limit_bytes, cached_bytes| {
+            memory.cache_capacity(limit_bytes, shards, used_bytes.saturating_sub(cached_bytes))
+        };
+        let local = &self.replicas.context().read_cache;
+        local.set_capacity(capacity(memory.read_cache_bytes, local.in_use()));
+        if let Some(tiered) = &self.tiered {
+            tiered.set_cache_capacity(capacity(memory.tiered_cache_bytes, tiered.cached_bytes()));
         }
     }
 

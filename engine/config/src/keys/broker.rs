@@ -286,9 +286,9 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| {
             c.memory = MemoryConfig::divide(v.optional_usize().unwrap_or_else(|| memory::default_budget(c.host)));
         }),
-        "The memory for a broker's buffers and caches. The following keys each default to a share of it. The default \
-         is a quarter of the machine's memory or of the cgroup's limit, whichever is lower. Below 4 GiB, it is half \
-         of that memory, up to 1 GiB.",
+        "The memory for a broker's buffers and caches. The read caches borrow what the other pools leave unused. \
+         The default is a quarter of the machine's memory or of the cgroup's limit, whichever is lower. Below 4 GiB, \
+         it is half of that memory, up to 1 GiB. Raise it if the broker has the machine to itself and a pool is full.",
     )
     .on_any_node(),
     key(
@@ -301,29 +301,12 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .on_any_node(),
     key(
-        "memory.tail.bytes",
-        bytes(16 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.tail_bytes = v.optional_usize().unwrap_or(c.memory.tail_bytes)),
-        "The total memory of all shards for buffering the most recent records of their logs. The default is 35% of \
-         `memory.budget.bytes`.",
-    ),
-    key(
         "queued.max.request.bytes",
         bytes(-1, 1 << 40),
         "-1",
         Effect::Set(|c, v| c.memory.request_bytes = v.optional_usize().unwrap_or(c.memory.request_bytes)),
         "The total memory for requests that are being received or handled. At the limit, the broker stops reading \
          from sockets. -1 and 0, which mean unlimited in Kafka, select 10% of `memory.budget.bytes`.",
-    )
-    .on_any_node(),
-    key(
-        "memory.handler.bytes",
-        bytes(1 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.handler_bytes = v.optional_usize().unwrap_or(c.memory.handler_bytes)),
-        "The total memory for decoded requests, and for responses apart from their records. At the limit, large \
-         requests wait. The default is 5% of `memory.budget.bytes`.",
     )
     .on_any_node(),
     key(
@@ -338,15 +321,6 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .on_any_node(),
     key(
-        "memory.client.state.bytes",
-        bytes(1 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.client_state_bytes = v.optional_usize().unwrap_or(c.memory.client_state_bytes)),
-        "The total memory for fetch sessions, which get a quarter, and for the state of idempotent producers. That \
-         state also takes up to half of `memory.tail.bytes` and `memory.read.cache.bytes` before new producers are \
-         rejected. The default is 7% of `memory.budget.bytes`.",
-    ),
-    key(
         "memory.coordinator.bytes",
         bytes(1 << 20, 1 << 40),
         "",
@@ -355,49 +329,6 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
          to `memory.budget.bytes`. Near the limit, transactional IDs that have been idle for an hour expire early. At \
          the limit, requests that need more get `COORDINATOR_NOT_AVAILABLE`. The default is 25% of \
          `memory.budget.bytes`.",
-    ),
-    key(
-        "memory.response.bytes",
-        bytes(1 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.response_bytes = v.optional_usize().unwrap_or(c.memory.response_bytes)),
-        "The total memory for fetch responses to consumers. At the limit, fetches return fewer records. The \
-         default is 15% of `memory.budget.bytes`.",
-    ),
-    key(
-        "memory.read.cache.bytes",
-        bytes(1 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.read_cache_bytes = v.optional_usize().unwrap_or(c.memory.read_cache_bytes)),
-        "The total memory for caching records that were read from local segments. The default is 8% of \
-         `memory.budget.bytes`.",
-    ),
-    key(
-        "memory.wal.index.bytes",
-        bytes(1 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.wal_index_bytes = v.optional_usize().unwrap_or(c.memory.wal_index_bytes)),
-        "The total memory of all shards for the WAL index, in which leaders track uploaded WAL objects. A follower \
-         that is further behind than the index reaches uses direct replication. At 100 objects per second, 64 MiB \
-         covers an hour if every object has records of 100 partitions, or 7 minutes with 1,000 partitions. The \
-         default is 5% of `memory.budget.bytes`.",
-    ),
-    key(
-        "memory.wal.download.bytes",
-        bytes(1 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.wal_download_bytes = v.optional_usize().unwrap_or(c.memory.wal_download_bytes)),
-        "The total memory for WAL objects that followers are downloading. At the limit, followers delay their \
-         fetches. A new leader in object mode caches objects in up to three quarters of it. The default is 5% of \
-         `memory.budget.bytes`.",
-    ),
-    key(
-        "memory.tiered.cache.bytes",
-        bytes(1 << 20, 1 << 40),
-        "",
-        Effect::Set(|c, v| c.memory.tiered_cache_bytes = v.optional_usize().unwrap_or(c.memory.tiered_cache_bytes)),
-        "The total memory for caching records that were read from tiered storage. The shards divide it equally, \
-         and each gets at least 1 MiB. The default is 10% of `memory.budget.bytes`.",
     ),
     // Threads
     key(
@@ -1455,7 +1386,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "",
         Effect::Set(|c, v| c.wal.queue_bytes = v.optional_usize().unwrap_or(c.memory.default_upload_queue_bytes())),
         "The maximum number of bytes that wait to be uploaded. At the limit, followers fall back to direct \
-         replication. Raise it if that happens during short bursts. These bytes count towards `memory.tail.bytes`. The \
+         replication. Raise it if that happens during short bursts. These bytes count towards the tails of the logs. The \
          default is 10% of `memory.budget.bytes`.",
     ),
     key(

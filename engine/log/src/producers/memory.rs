@@ -1,9 +1,9 @@
 //! Accounts for the memory of the producer state of a broker's logs.
 //!
 //! A log that has forgotten a producer appends that producer's retry again, so only expiration removes one. The state
-//! has memory of its own, and beyond that borrows up to half of the log tails and the read cache. Once that is used
-//! too, leaders reject new producers. Followers hold what other brokers have admitted, and pause only as a last
-//! resort. See docs/design/write-path.md.
+//! has memory of its own, and beyond that borrows up to half of the log tails. Once that is used too, leaders reject
+//! new producers. Followers hold what other brokers have admitted, and pause only as a last resort. See
+//! docs/design/write-path.md.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use tracing::warn;
 
 use crate::limits::PRODUCERS_PER_LOG_MAX;
 
-/// The largest part of the caches that the state borrows. The rest of the tails must exceed the upload queue, whose
+/// The largest part of the tails that the state borrows. The rest must exceed the upload queue, whose
 /// leases would otherwise block appends during an outage of the bucket.
 const BORROWED_PERCENT_MAX: usize = 50;
 
@@ -29,15 +29,15 @@ const FOLLOWER_LIMIT_FACTOR: usize = 3;
 /// producers. Shards write to it only when their state allocates or frees memory.
 pub struct ProducerBudget {
     own_bytes: usize,
-    cache_bytes: usize,
+    tail_bytes: usize,
     in_use: AtomicUsize,
     gauge: LimitGauge,
 }
 
 impl ProducerBudget {
-    /// Creates a budget of `own_bytes` that can borrow from caches with a total size of `cache_bytes`.
-    pub fn new(own_bytes: usize, cache_bytes: usize, gauge: LimitGauge) -> Arc<Self> {
-        Arc::new(Self { own_bytes, cache_bytes, in_use: AtomicUsize::new(0), gauge })
+    /// Creates a budget of `own_bytes` that can borrow from log tails with a total size of `tail_bytes`.
+    pub fn new(own_bytes: usize, tail_bytes: usize, gauge: LimitGauge) -> Arc<Self> {
+        Arc::new(Self { own_bytes, tail_bytes, in_use: AtomicUsize::new(0), gauge })
     }
 
     pub fn unlimited() -> Arc<Self> {
@@ -49,7 +49,7 @@ impl ProducerBudget {
     }
 
     fn limit(&self) -> usize {
-        self.own_bytes + self.cache_bytes * BORROWED_PERCENT_MAX / 100
+        self.own_bytes + self.tail_bytes * BORROWED_PERCENT_MAX / 100
     }
 }
 
@@ -85,10 +85,10 @@ impl ProducerMemory {
         self.budget.gauge.record(self.budget.in_use(), self.budget.limit());
     }
 
-    /// Returns the part of its capacity that each cache of each shard must leave unused.
+    /// Returns the part of its capacity that the tail memory of each shard must leave unused.
     pub fn borrowed_percent(&self) -> usize {
         let borrowed = self.budget.in_use().saturating_sub(self.budget.own_bytes);
-        (borrowed * 100).div_ceil(self.budget.cache_bytes.max(1)).min(BORROWED_PERCENT_MAX)
+        (borrowed * 100).div_ceil(self.budget.tail_bytes.max(1)).min(BORROWED_PERCENT_MAX)
     }
 
     /// Returns whether followers must not add producers.
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_shard_can_use_the_whole_budget_and_borrows_from_the_caches_of_all() {
+    fn one_shard_can_use_the_whole_budget_and_borrows_from_the_tails_of_all() {
         let budget = ProducerBudget::new(100, 1000, LimitGauge::default());
         let busy = ProducerMemory::new(budget.clone());
         let idle = ProducerMemory::new(budget);

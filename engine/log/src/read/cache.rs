@@ -204,9 +204,8 @@ impl Entries {
 
 /// A byte-bounded cache of segment data that all logs of one shard share.
 pub struct ReadCache {
-    capacity: usize,
-    /// The capacity less what producer state has borrowed.
-    available: Cell<usize>,
+    /// At most the budget of the arena.
+    capacity: Cell<usize>,
     arena: Arena,
     entries: RefCell<Entries>,
     /// The number of extents that are being read or are waiting for a permit.
@@ -222,8 +221,7 @@ impl ReadCache {
     /// Creates a cache that holds at most `capacity` bytes. It allocates memory only as it fills.
     pub fn new(capacity: usize, metrics: ReadCacheMetrics) -> Rc<Self> {
         Rc::new(Self {
-            capacity,
-            available: Cell::new(capacity),
+            capacity: Cell::new(capacity),
             arena: Arena::new(capacity),
             entries: RefCell::default(),
             loads: Cell::new(0),
@@ -240,10 +238,10 @@ impl ReadCache {
         self.arena.in_use()
     }
 
-    /// Leaves `percent` of the capacity unused from now on, and evicts extents accordingly.
-    pub fn lend(&self, percent: usize) {
-        self.available.set(self.capacity - self.capacity * percent / 100);
-        while self.in_use() > self.available.get() {
+    /// Changes the capacity, which must not exceed the initial one, and evicts extents accordingly.
+    pub fn set_capacity(&self, capacity: usize) {
+        self.capacity.set(capacity);
+        while self.in_use() > self.capacity.get() {
             let Some(victim) = self.entries.borrow().next_victim() else { return };
             self.remove(victim);
         }
@@ -251,13 +249,13 @@ impl ReadCache {
 
     fn admits(&self, len: usize, reason: LoadReason) -> bool {
         // One large batch must not displace everything else.
-        len <= self.available.get() / 4
+        len <= self.capacity.get() / 4
             && match reason {
                 LoadReason::Miss => true,
                 LoadReason::Prefetch => self.loads.get() < LOADS_FOR_PREFETCH_MAX,
                 LoadReason::ReadAhead => {
                     self.loads.get() < LOADS_FOR_READ_AHEAD_MAX
-                        && self.entries.borrow().reserved_bytes + len <= self.available.get() / 2
+                        && self.entries.borrow().reserved_bytes + len <= self.capacity.get() / 2
                 }
             }
     }
@@ -266,7 +264,7 @@ impl ReadCache {
     fn allocate(&self, at: Position, len: usize) -> Option<ReadBuffer> {
         loop {
             if self.entries.borrow().consumed_bytes <= CONSUMED_BYTES_MAX
-                && self.in_use() + len <= self.available.get()
+                && self.in_use() + len <= self.capacity.get()
                 && let Ok(buffer) = ReadBuffer::for_range(&self.arena, at.in_file(), len)
             {
                 return Some(buffer);

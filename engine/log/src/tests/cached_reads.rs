@@ -107,12 +107,12 @@ fn sequential_reader_reads_each_byte_once_in_large_reads() {
 }
 
 #[test]
-fn cache_stays_out_of_the_memory_that_it_has_lent() {
+fn cache_shrinks_to_a_lower_capacity() {
     with_cache(8 * MIB, |fixture| async move {
         let log = fixture.cold_log(0, 100, 100_000).await;
         consume(&log, 0..100, 256 * KIB).await;
         assert!(fixture.cache.in_use() > 5 * MIB);
-        fixture.cache.lend(50);
+        fixture.cache.set_capacity(4 * MIB);
         assert!(fixture.cache.in_use() <= 4 * MIB);
         consume(&log, 0..100, 256 * KIB).await;
         assert!((MIB..5 * MIB).contains(&fixture.cache.in_use()));

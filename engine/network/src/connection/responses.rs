@@ -205,13 +205,13 @@ async fn wait_until_blocking_others(memory: &ConnectionMemory) {
 
 fn reject_slow_client(memory: &ConnectionMemory) -> CloseReason {
     memory.report_slow_client();
-    let reason = "the client was slow to read its responses while other requests waited for memory.handler.bytes";
+    let reason = "the client was slow to read its responses while other requests waited for the handler memory";
     CloseReason::Rejected(reason.to_owned())
 }
 
 fn reject_slow_consumer(held: &ResponsePermit) -> CloseReason {
     held.memory.gauge.record_reached();
-    let reason = "the client was slow to read its responses while other fetches needed memory.response.bytes";
+    let reason = "the client was slow to read its responses while other fetches needed the response memory";
     CloseReason::Rejected(reason.to_owned())
 }
 

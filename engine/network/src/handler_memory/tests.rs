@@ -141,9 +141,9 @@ fn request_waits_only_for_those_of_its_own_size() {
 fn too_many_elements_close_the_connection_but_do_not_count_as_reaching_the_limit() {
     run(async |Fixture { resources, limits }| {
         assert!(receive(&send("", ELEMENTS_MAX * 9 / 10).await, 1).await.is_some());
-        assert_eq!(limits.take_peaks(), [("memory.handler.bytes", 0), ("socket.request.max.elements", 90)]);
+        assert_eq!(limits.take_peaks(), [("memory.budget.bytes (handlers)", 0), ("socket.request.max.elements", 90)]);
         assert_eq!(receive(&send("", ELEMENTS_MAX + 1).await, 1).await, None);
-        assert_eq!(limits.take_peaks(), [("memory.handler.bytes", 0), ("socket.request.max.elements", 99)]);
+        assert_eq!(limits.take_peaks(), [("memory.budget.bytes (handlers)", 0), ("socket.request.max.elements", 99)]);
         assert_eq!(resources.used_bytes(), 0);
     });
 }
@@ -154,7 +154,7 @@ fn client_that_does_not_read_is_closed_once_another_waits() {
         let hog = send(&format!("respond={}", 16 * MIB), 1).await;
         assert!(receive(&send("", 5000).await, 1).await.is_some_and(|seconds| seconds <= 5));
         assert_eq!(receive(&hog, 16 * MIB).await, None);
-        assert_eq!(limits.take_peaks()[0], ("memory.handler.bytes", 100));
+        assert_eq!(limits.take_peaks()[0], ("memory.budget.bytes (handlers)", 100));
     });
 }
 

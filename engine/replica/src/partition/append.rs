@@ -57,7 +57,7 @@ impl From<AppendError> for LeaderAppendError {
         let code = match &error {
             AppendError::Busy(TailFull::Memory(full)) if full.requested > full.budget => {
                 let message = format!(
-                    "The batch needs {} bytes of memory, but each shard has only {} bytes of memory.tail.bytes.",
+                    "The batch needs {} bytes of memory, but each shard has only {}. Raise memory.budget.bytes.",
                     full.requested, full.budget
                 );
                 return Self::rejected(ErrorCode::MessageTooLarge, message);

@@ -266,6 +266,10 @@ impl ConsumerRead<'_> {
 
     /// Wraps the result of reading a range that is not empty.
     fn records_result(&self, bounds: ReadBounds, records: LogRead) -> ConsumerReadResult {
+        assert!(
+            records.is_empty() || records.next <= bounds.below,
+            "a consumer must receive only the records that are visible to it (R25)"
+        );
         let status = if records.is_empty() {
             ReadStatus::Withheld
         } else if self.partition.log().spans_segments(bounds.from..bounds.below) {

@@ -440,7 +440,13 @@ impl Follower {
 
     /// Appends a slice, followed by the buffered slices that continue it.
     fn append_in_order(&mut self, replica: &LocalReplica, mut slice: FetchedSlice, mut source: Source) {
+        assert!(self.is_current(replica), "a follower must append only in its own generation (R7)");
         loop {
+            assert!(
+                self.state.log_end_offset() == replica.log.log_end_offset(),
+                "only the follower may move the end of its log"
+            );
+            assert!(slice.base <= replica.log.log_end_offset(), "a slice must continue the follower's log (R9)");
             let log_end_offset = match append(replica, &slice, source) {
                 Ok(log_end_offset) => log_end_offset,
                 Err(error) => return self.on_append_failed(replica, &error),
@@ -545,6 +551,7 @@ impl Follower {
             is_throttled: self.is_throttled(),
             is_in_isr: self.status.is_in_isr,
         };
+        assert!(fetch_offset <= replica.log.written_offset(), "a follower must report only written records (R1)");
         replica.context.fetcher_updates.push(state.leader(), FetcherMessage::Follow(fetch_state));
     }
 }

@@ -46,6 +46,10 @@ impl DetachedPartition {
     /// Stops the partition on this shard. [`Partition::prepare_detach`] must just have returned `true`.
     pub(crate) fn detach(partition: &Partition) -> Self {
         let replica = &partition.replica;
+        assert!(
+            !replica.delayed.borrow().has_ack_waiters(),
+            "a partition must not move while batches wait for their acknowledgement"
+        );
         let generation = replica.generation();
         let high_watermark = replica.high_watermark();
         let slices = {

@@ -147,6 +147,10 @@ impl LocalReplica {
     /// Publishes a high watermark that the leader or follower state has reached. `None` means that it did not advance.
     pub(super) fn advance_high_watermark(&self, high_watermark: Option<Offset>) {
         if let Some(high_watermark) = high_watermark {
+            assert!(
+                high_watermark <= self.log.written_offset(),
+                "high watermark must not exceed the written offset (R1)"
+            );
             self.high_watermark.set(self.high_watermark.get().max(high_watermark));
             self.log.on_high_watermark(high_watermark);
             self.delayed.borrow_mut().on_high_watermark(high_watermark);
@@ -179,6 +183,7 @@ impl LocalReplica {
     }
 
     pub fn advance_log_start(&self, offset: Offset) {
+        assert!(offset <= self.high_watermark(), "log start offset must not advance beyond the high watermark");
         self.log.advance_log_start_offset(offset);
         self.on_log_start_advanced();
     }

@@ -72,6 +72,7 @@ impl ReplicaRead<'_> {
                     // The first batch does not fit in this response.
                     return result;
                 }
+                assert!(records.next <= replica.log.written_offset(), "a leader must send only written records (R1)");
                 replica.metrics.replication_bytes_out.add(len);
                 throttle.record_leader_bytes(replica, records.len(), clock());
                 throttle.record_follower_bytes(&params.quota, || records.len());

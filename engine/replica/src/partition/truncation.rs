@@ -102,6 +102,10 @@ impl Partition {
         let restart_offset = truncation.restart_offset();
         let result = self.truncate_log(truncation).await;
         if result.is_ok() {
+            assert!(
+                restart_offset.is_none_or(|offset| offset == self.log().log_end_offset()),
+                "nothing may be appended to a log while it is being reset (R7)"
+            );
             self.on_truncated(restart_offset, generation);
         }
         self.role_mut().end_truncation();

@@ -1,7 +1,7 @@
 //! Limits the bytes of WAL objects that a broker's fetchers have requested and not yet received.
 //!
 //! Each requested object carries a permit to the downloader, which drops it when the shards have taken the slices or
-//! the download has failed. While the broker is at `memory.wal.download.bytes`, a fetcher waits for its own downloads
+//! the download has failed. While the download memory is used up, a fetcher waits for its own downloads
 //! before the next fetch. A fetcher without downloads never waits, so a slow bucket cannot stop the replication from
 //! other leaders. Downloads therefore use about the limit plus the objects of one fetch response per leader.
 //!

@@ -45,7 +45,7 @@ pub struct ShardContext {
     pub(crate) producer_memory: Rc<ProducerMemory>,
     open_files: Rc<OpenFiles>,
     search_permit: Rc<Semaphore>,
-    pub(crate) read_cache: Rc<ReadCache>,
+    pub read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
     pub(crate) wal_index: RefCell<WalIndex>,
     pub(crate) quotas: ReplicationQuotas,
@@ -136,11 +136,9 @@ impl ShardContext {
         ]
     }
 
-    /// Shrinks or restores the shard's caches according to what the producer state of all shards has borrowed.
+    /// Shrinks or restores the shard's tail memory according to what the producer state of all shards has borrowed.
     pub(crate) fn lend_to_producers(&self) {
-        let percent = self.producer_memory.borrowed_percent();
-        self.tail_memory.lend(percent);
-        self.read_cache.lend(percent);
+        self.tail_memory.lend(self.producer_memory.borrowed_percent());
     }
 
     /// Returns what a log in `log_dir` shares with the shard's other logs.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use sakia_config::internal_topics::is_internal;
 use sakia_log::cleaner::CleanerMetrics;
 use sakia_log::{LogMetrics, ReadCacheMetrics};
 use sakia_metrics::{

@@ -79,7 +79,7 @@ async fn produce(
 
 #[test]
 fn produce_request_that_is_dispatched_in_parts_keeps_its_order_and_is_rejected_as_a_whole() {
-    let cluster = start("memory.handler.bytes", "1048576");
+    let cluster = start("pool.handler", "1048576");
     run(&cluster, async |kafka| {
         let transactional = encode(builder(2, 0).transactional(), &[Bytes::from_static(b"v")]);
         let batches = || (0..2000).map(|sequence| batch(1, sequence));
@@ -110,7 +110,7 @@ async fn fetch(kafka: &KafkaClient, request: &FetchRequest) -> FetchResponse {
 
 #[test]
 fn fetch_with_many_unknown_partitions_waits_but_gets_no_session() {
-    let cluster = start("memory.handler.bytes", "1048576");
+    let cluster = start("pool.handler", "1048576");
     run(&cluster, async |kafka| {
         let cases = [
             (vec![topic("missing", 0..5000, 0)], 5000),
@@ -138,7 +138,7 @@ fn fetch_with_many_unknown_partitions_waits_but_gets_no_session() {
 
 #[test]
 fn waiting_fetch_responds_early_only_if_others_need_its_memory() {
-    let cluster = start("memory.handler.bytes", "1048576");
+    let cluster = start("pool.handler", "1048576");
     let request = || waiting_fetch(vec![topic("quiet", 0..1, 1), topic("missing", 0..1000, 0)]);
     let timed_fetch = async move |kafka: Rc<KafkaClient>| {
         kafka.refresh(&[]).await.expect("metadata should be available");
@@ -162,7 +162,7 @@ fn waiting_fetch_responds_early_only_if_others_need_its_memory() {
 
 #[test]
 fn consumers_that_do_not_read_cannot_each_hold_a_batch() {
-    let cluster = start("memory.response.bytes", "2097152");
+    let cluster = start("pool.response", "2097152");
     let streams = run(&cluster, async |kafka| {
         let address = kafka.peer(1).unwrap().address().clone();
         kafka.send("flooded", &plain_batch(900_000)).await;
@@ -191,7 +191,7 @@ fn consumers_that_do_not_read_cannot_each_hold_a_batch() {
 fn slow_consumers_are_closed_early_only_if_they_overdraw_the_response_memory() {
     // Each response holds 900 KB of the 2 MiB.
     for (clients, is_overdrawn) in [(3, false), (8, true)] {
-        let cluster = start("memory.response.bytes", "2097152");
+        let cluster = start("pool.response", "2097152");
         let streams = run(&cluster, async move |kafka| {
             let address = kafka.peer(1).unwrap().address().clone();
             kafka.send("flooded", &plain_batch(900_000)).await;
@@ -215,7 +215,7 @@ fn slow_consumers_are_closed_early_only_if_they_overdraw_the_response_memory() {
             assert!(has_records().await);
             streams
         });
-        let usage: f64 = cluster.brokers[0].parsed_metric("sakia_limit_usage_ratio", "memory.response.bytes");
+        let usage: f64 = cluster.brokers[0].parsed_metric("sakia_limit_usage_ratio", "memory.budget.bytes (responses)");
         assert_eq!(usage >= 1.0, is_overdrawn);
         assert!(pool_bytes(&cluster, 0, "responses") > 2 << 20, "the other slow consumers should stay connected");
         drop(streams);

@@ -258,7 +258,7 @@ fn unknown_topic(partitions: i32) -> FetchTopic {
 
 #[test]
 fn unread_response_without_records_counts_against_the_handler_memory() {
-    let configs = vec![("memory.response.bytes", "1048576".to_owned())];
+    let configs = vec![("pool.response", "1048576".to_owned())];
     let fixture = Fixture { cluster: Cluster::started(18, &ClusterSpec { brokers: 1, configs, ..Default::default() }) };
     let _stream = fixture.run(|kafka| async move {
         kafka.create_topic("busy", 1, 1, &[]).await;

@@ -24,7 +24,7 @@ const COUNT: i32 = 6000;
 const UNKNOWN: i16 = ErrorCode::UnknownTopicOrPartition.code();
 
 fn start() -> Cluster {
-    let configs = [("socket.request.max.elements", "10000"), ("memory.handler.bytes", "1048576")];
+    let configs = [("socket.request.max.elements", "10000"), ("pool.handler", "1048576")];
     let configs = configs.into_iter().map(|(key, value)| (key, value.to_owned())).collect();
     let mut cluster = Cluster::new(35, &ClusterSpec { brokers: 1, shards: 2, configs, ..ClusterSpec::default() });
     cluster.start_missing();

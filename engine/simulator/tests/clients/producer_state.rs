@@ -21,13 +21,12 @@ use crate::workloads::producer::encode;
 const TOPIC: &str = "orders";
 const TIMEOUT: Duration = Duration::from_mins(10);
 
-/// What [`shrink`] leaves for producer state: three quarters of its own pool, and half of the caches.
-const SMALL_LIMIT_BYTES: u64 = (48 + 256 + 16) << 10;
+/// What [`shrink`] leaves for producer state: three quarters of its own pool, and half of the tails.
+const SMALL_LIMIT_BYTES: u64 = (48 + 272) << 10;
 
 fn shrink(config: &mut BrokerConfig) {
     config.memory.client_state_bytes = 64 << 10;
-    config.memory.tail_bytes = 512 << 10;
-    config.memory.read_cache_bytes = 32 << 10;
+    config.memory.tail_bytes = 544 << 10;
 }
 
 /// Starts two brokers with a topic that broker 1 leads and broker 2 follows. `small` lists those with little memory.

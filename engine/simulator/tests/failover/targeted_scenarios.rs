@@ -85,7 +85,7 @@ pub fn upload_backlog_on_slow_bucket(random: &mut Random) -> ScenarioBuilder {
         Load { leader_writers: 2, value_bytes: 10_000..20_000, pause: ms(1)..ms(4), in_flight: 3, ..Load::default() };
     ScenarioBuilder::new(2, MinIsr::One)
         .partitions(1)
-        .broker_config("memory.tail.bytes", "16777216")
+        .broker_config("pool.tail", "16777216")
         .load(load)
         .during(1000..2500, &Fault::SlowBucket(ms(random.within(300..600))))
 }

@@ -1,4 +1,4 @@
-//! Runs more partitions than fit in the memory for log tails (`memory.tail.bytes`). The tails of idle partitions must
+//! Runs more partitions than fit in the memory for log tails. The tails of idle partitions must
 //! be evicted. Also replicates batches that are larger than a follower's share of that memory.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ const PARTITIONS: i32 = 600;
 #[test]
 #[ignore = "slow"]
 fn idle_log_tails_are_evicted_on_leader_and_follower() {
-    let configs = vec![("memory.tail.bytes", "16777216".to_owned())];
+    let configs = vec![("pool.tail", "16777216".to_owned())];
     let cluster = Cluster::started(11, &ClusterSpec { configs, ..ClusterSpec::default() });
     let hosts = cluster.hosts();
     let admin = KafkaClient::new("admin", &hosts);
@@ -50,7 +50,7 @@ fn idle_log_tails_are_evicted_on_leader_and_follower() {
 
 #[test]
 fn follower_with_more_shards_replicates_batches_above_its_share_of_memory() {
-    let configs = vec![("memory.tail.bytes", "16777216".to_owned())];
+    let configs = vec![("pool.tail", "16777216".to_owned())];
     let mut cluster = Cluster::started(11, &ClusterSpec { configs, ..ClusterSpec::default() });
     let admin = KafkaClient::new("admin", &cluster.hosts());
     let limit = "4000000";

@@ -457,7 +457,7 @@ fn new_leader_recovers_from_bucket_of_another_zone() {
 #[ignore = "slow"]
 fn records_evicted_during_bucket_outage_are_uploaded_from_disk() {
     let configs = vec![
-        ("memory.tail.bytes", "16777216".to_owned()),
+        ("pool.tail", "16777216".to_owned()),
         ("remote.wal.log.manager.combiner.queue.size", "1048576".to_owned()),
     ];
     let mut cluster = Cluster::started(7, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });

@@ -40,7 +40,7 @@ struct Load {
     value_bytes: usize,
     /// This many partitions have no state in the checkpoints, and have to replay all their records.
     missing_states: i32,
-    /// `memory.wal.download.bytes`, of which recovery caches three quarters.
+    /// The download memory, of which recovery caches three quarters.
     download_bytes: usize,
 }
 
@@ -124,8 +124,8 @@ async fn retry(kafka: &KafkaClient, partition: i32, records: &Bytes) -> (i64, Du
 fn take_over(load: Load) -> Cost {
     let configs = vec![
         ("memory.budget.bytes", "128MiB".to_owned()),
-        ("memory.client.state.bytes", "64MiB".to_owned()),
-        ("memory.wal.download.bytes", load.download_bytes.to_string()),
+        ("pool.client.state", "67108864".to_owned()),
+        ("pool.wal.download", load.download_bytes.to_string()),
     ];
     let spec = ClusterSpec { brokers: load.brokers, shards: load.shards, configs, ..ClusterSpec::default() };
     let mut cluster = Cluster::started(1, &spec);

@@ -46,7 +46,7 @@ pub async fn write_all(kafka: Rc<KafkaClient>, leader: i32, interval: Duration) 
 #[ignore = "slow"]
 fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
     // Every partition is active, so all log tails must fit in memory.
-    let configs = vec![("memory.tail.bytes", (512 << 20).to_string())];
+    let configs = vec![("pool.tail", (512 << 20).to_string())];
     let cluster = Cluster::started(51, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(TOPIC, PARTITIONS, 2, &[]).await };

@@ -136,7 +136,7 @@ fn follower_down_for_an_hour_fetches_only_oldest_records_directly() {
 #[ignore = "slow"]
 fn catch_up_of_hundreds_of_partitions_uses_only_remote_wal() {
     // This index fits 7,700 uncompacted slice entries, which is 38 objects with a slice of every active partition.
-    let configs = vec![("memory.wal.index.bytes", (1 << 20).to_string())];
+    let configs = vec![("pool.wal.index", (1 << 20).to_string())];
     let cluster = Cluster::started(72, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(control_traffic::TOPIC, 400, 2, &[]).await };

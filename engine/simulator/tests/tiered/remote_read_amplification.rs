@@ -46,7 +46,7 @@ impl Topic {
             ("remote.log.metadata.topic.replication.factor", "1"),
             ("remote.log.metrics.cost.attribution.enabled", "true"),
             ("log.retention.check.interval.ms", "500"),
-            ("memory.tiered.cache.bytes", &self.cache_bytes.to_string()),
+            ("pool.tiered.cache", &self.cache_bytes.to_string()),
         ];
         let configs = configs.map(|(name, value)| (name, value.to_owned())).into();
         let spec = ClusterSpec { brokers: 1, shards: self.shards, configs, ..ClusterSpec::default() };

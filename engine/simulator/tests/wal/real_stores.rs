@@ -26,7 +26,7 @@ const TOPIC: &str = "load";
 const PARTITIONS: i32 = 63;
 
 /// The default budget of the KIP's brokers, which have 64 GiB.
-const LARGE_HOST: [(&str, &str); 2] = [("memory.budget.bytes", "17179869184"), ("memory.tail.bytes", "1073741824")];
+const LARGE_HOST: [(&str, &str); 2] = [("memory.budget.bytes", "17179869184"), ("pool.tail", "1073741824")];
 
 /// The state that the test shares with its producers.
 struct Load {
@@ -260,7 +260,7 @@ fn follower_catches_up_through_a_bucket_with_slow_reads() {
 #[test]
 #[ignore = "slow"]
 fn follower_whose_memory_is_too_small_for_the_bucket_catches_up_directly() {
-    let configs = [("memory.wal.download.bytes", "1048576"), ("memory.tail.bytes", "268435456")];
+    let configs = [("pool.wal.download", "1048576"), ("pool.tail", "268435456")];
     let mut fixture = Fixture::start(StoreProfile::ideal(5 * MS, 300 * MS), 100 * MB, led_by_first, &configs);
     fixture.load.acks.set(1);
     assert!(fixture.restart(2, 5 * SECOND) < 15 * SECOND);
@@ -285,7 +285,7 @@ fn broker_that_has_lost_its_disk_is_filled_faster_than_producers_write() {
 fn new_replica_of_one_busy_partition_is_filled_through_the_bucket_if_its_memory_allows() {
     let rate = 80 * MB;
     for (download_bytes, is_enough) in [("1073741824", true), ("1048576", false)] {
-        let configs = [&LARGE_HOST[..], &[("memory.wal.download.bytes", download_bytes)]].concat();
+        let configs = [&LARGE_HOST[..], &[("pool.wal.download", download_bytes)]].concat();
         let mut fixture = Fixture::start(StoreProfile::ideal(300 * MS, 300 * MS), rate, led_by_first, &configs);
         fixture.load.acks.set(1);
         fixture.load.partitions.set(1);

@@ -156,6 +156,7 @@ impl SequencedGc {
         let deletable = self.deletable_prefix(stream, candidates.clone()).await?;
         let Some(last) = deletable.last() else { return Ok(0) };
         let floor = last + 1;
+        assert!(floor <= numbers.end, "the stream floor must not pass the latest checkpoint (R16)");
         match self.context.set_stream_floor(stream.id, floor).await.ok_or(GcError::ShuttingDown)? {
             ErrorCode::None => {}
             code => return Err(GcError::FloorRejected(code)),

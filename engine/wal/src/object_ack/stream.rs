@@ -165,6 +165,12 @@ struct OpenStream {
 }
 
 impl OpenStream {
+    /// Returns whether `object` has been created, and no upload of it has succeeded yet.
+    fn is_awaiting(&self, object: &FrozenObject) -> bool {
+        let number = object.reference().sequence - SEQUENCED_BASE;
+        (self.published..self.next).contains(&number) && !self.unpublished.contains_key(&number)
+    }
+
     fn has_checkpoint_backlog(&self) -> bool {
         let objects = self.published - self.checkpointed;
         (objects >= CHECKPOINT_BACKLOG_OBJECTS || self.uncheckpointed_bytes >= CHECKPOINT_BACKLOG_BYTES)
@@ -381,6 +387,13 @@ impl SequencedStream {
         let mut packer = self.packer.borrow_mut();
         self.writer.pace(&mut packer, &open.location.bucket);
         let plan = packer.freeze(at, self.remaining_window(open).min(self.writer.startable_uploads()))?;
+        assert!(self.remaining_window(open) > 0, "a writer must not run ahead of its upload window (R16)");
+        assert!(
+            plan.slices
+                .iter()
+                .all(|slice| open.wal_epochs.get(&slice.key).is_none_or(|begun| slice.generation > *begun)),
+            "an object must not contain ranges from before the current WAL epoch (R7)"
+        );
         self.writer.record_attempt(at);
         let identity = self.writer.new_identity(&open.location.bucket, open.location.id, SEQUENCED_BASE + open.next);
         open.next += 1;
@@ -401,6 +414,10 @@ impl SequencedStream {
             self.writer.release_slot(StreamKind::Sequenced);
             return self.release_memory(&upload.object);
         }
+        assert!(
+            self.open.borrow().as_ref().is_some_and(|open| open.is_awaiting(&upload.object)),
+            "an object must not be uploaded again after its upload has succeeded (R18)"
+        );
         match self.writer.put(StreamKind::Sequenced, &upload.location.bucket, &upload.object, upload.oldest_at).await {
             Ok(()) => {
                 // Only a heartbeat can show that this position was never sealed. Otherwise the stream is closed.
@@ -467,6 +484,7 @@ impl SequencedStream {
         for slice in object.slices() {
             open.last_slices.insert(slice.header.key, LastSlice { object: open.published, end: slice.header.next });
         }
+        assert!(open.published < open.next, "only objects of this stream may be published (R18)");
         open.published += 1;
         open.uncheckpointed_bytes += u64::from(object.reference().object_length);
         if open.has_checkpoint_backlog() {
@@ -524,6 +542,8 @@ impl SequencedStream {
         if self.is_writing_to(&checkpoint.location)
             && let Some(open) = self.open.borrow_mut().as_mut()
         {
+            assert!(checkpoint.previous == open.checkpointed, "checkpoints must be written one at a time (R21)");
+            assert!(checkpoint.covers <= open.published, "a checkpoint must cover only published objects (R21)");
             open.checkpointed = checkpoint.covers;
             open.uncheckpointed_bytes = open.uncheckpointed_bytes.saturating_sub(checkpoint.covered_bytes);
             open.checkpoint_bytes = u64::from_usize(length);

@@ -6,7 +6,7 @@
 //! A full cache evicts nothing. Streams are read from newest to oldest, so the first objects are the ones that will
 //! be needed again, and a long read would replace them with objects that are not.
 //!
-//! The caches of all buckets take their memory from `memory.wal.download.bytes`, which they share with the followers.
+//! The caches of all buckets share their memory with the downloads of followers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

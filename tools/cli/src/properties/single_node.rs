@@ -4,7 +4,7 @@
 
 use super::{Origin, Sources};
 
-const DEFAULTS: [(&str, &str); 23] = [
+const DEFAULTS: [(&str, &str); 22] = [
     ("process.roles", "broker,controller"),
     ("node.id", "1"),
     ("listeners", "PLAINTEXT://:9092"),
@@ -25,7 +25,6 @@ const DEFAULTS: [(&str, &str); 23] = [
     ("shards", "1"),
     ("shard.cpus", "none"),
     ("memory.budget.bytes", "128MiB"),
-    ("memory.tail.bytes", "16MiB"),
     ("memory.huge.pages.enable", "false"),
     ("log.journal.bytes", "4MiB"),
     ("log.dir.reserved.bytes", "1MiB"),

@@ -153,6 +153,10 @@ impl Leader {
         broker_epoch: BrokerEpoch,
     ) -> Self {
         let mut next = Self::start(replica, record, broker_epoch);
+        assert!(
+            next.state.high_watermark() >= self.state.high_watermark(),
+            "high watermark must not decrease while a replica keeps leading"
+        );
         next.first_epoch = self.first_epoch;
         next.first_offset = self.first_offset;
         next.state.inherit_lag(&self.state);
@@ -243,6 +247,10 @@ impl Leader {
         acks: Acks,
         now_ms: i64,
     ) -> Result<ProduceAck, LeaderAppendError> {
+        assert!(
+            self.state.generation() == replica.generation(),
+            "a leader must append only in its own generation (R7)"
+        );
         if mirror::admit(&replica.config(), origin)? == Admission::Discard {
             let committed = replica.high_watermark();
             return Ok(self.ack(replica, committed..committed, None));

@@ -369,6 +369,8 @@ impl LeaderWal {
         );
         epoch.durable_end = epoch.durable_end.max(slice.next);
         let slice_bytes = slice.raw_length.into_usize();
+        assert!(slice.next <= epoch.enqueued_end, "only enqueued records can become durable (R18)");
+        assert!(slice_bytes <= epoch.bytes_in_flight, "a durable slice must have been counted as in flight");
         epoch.bytes_in_flight = epoch.bytes_in_flight.saturating_sub(slice_bytes);
         if epoch.is_closing() {
             self.epoch.take_if(|epoch| epoch.durable_end >= epoch.enqueued_end);

@@ -140,6 +140,10 @@ impl LeaderWal {
         while let Some(upload) = &mut self.upload
             && let Some(lease) = log.lease(upload.enqueued_end(), UPLOAD_RANGE_BYTES_MAX)
         {
+            assert!(
+                lease.leader_epoch == state.leader_epoch(),
+                "a best-effort upload must belong to the current leader epoch (R9)"
+            );
             let bytes = lease.bytes.len();
             match path {
                 ReplicationPath::RemoteWal | ReplicationPath::RemoteWalOnly => {
@@ -181,6 +185,7 @@ impl LeaderWal {
     }
 
     pub(super) fn ready_range(&self, state: &LeaderState, replica: &LocalReplica, lease: LeasedBatches) -> ReadyRange {
+        assert!(lease.next <= replica.log.log_end_offset(), "only records of the local log may be uploaded (R8)");
         ReadyRange {
             key: replica.key,
             leader_epoch: lease.leader_epoch,
