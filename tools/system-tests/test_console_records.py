@@ -220,7 +220,7 @@ def test_hostile_schemas_and_records_are_shown_as_text(registry, cluster, client
     create(cluster, "ids")
     append(cluster, "ids", batch_of(*[framed({"id": 5000 + number}, b"") for number in range(25)]))
     registry.requests.clear()
-    assert "limit of schema lookups" in client.page("/records", topic="ids") and len(registry.requests) <= 20
+    assert "limit of time for schemas" in client.page("/records", topic="ids") and len(registry.requests) <= 20
 
 
 def test_raw_bytes_are_shown_while_the_registry_hangs(registry, cluster, client):

@@ -57,14 +57,12 @@ def test_follower_catches_up_with_the_largest_size_limits(sandbox, count, size):
 
 @pytest.mark.parametrize("io_driver", ["auto", "epoll"])
 def test_largest_thread_counts_memory_pools_and_intervals(sandbox, io_driver):
-    pools = ("tail", "response", "read.cache", "wal.index", "wal.download", "tiered.cache")
     config = {
         "io.driver": io_driver,
         "shards": 64,
         "remote.wal.store.threads": 16,
         "remote.wal.log.manager.combiner.thread.pool.size": 64,
         "memory.budget.bytes": 1 << 44,
-        **{f"memory.{pool}.bytes": 1 << 40 for pool in pools},
         "log.journal.bytes": 1 << 32,
         "max.connections": 1_000_000,
         "connections.max.idle.ms": LONG_MAX,

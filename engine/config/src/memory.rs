@@ -2,7 +2,7 @@
 //!
 //! Memory that is in use cannot be taken back, so each pool that holds requests, records in flight or state has a fixed
 //! share as its limit. These pools are mostly far below their limits, and the two read caches borrow what they leave
-//! unused. See [`MemoryConfig::cache_capacity`].
+//! unused. See [`MemoryConfig::cache_capacities`].
 
 use sakia_protocol::codec::REQUEST_ELEMENTS_MAX;
 use usize_cast::IntoUsize;
@@ -16,8 +16,8 @@ pub(crate) const BUDGET_BYTES_MIN: u32 = 128 << 20;
 /// request takes at most a quarter of the budget.
 const BUDGET_BYTES_PER_ELEMENT: usize = 2048;
 
-/// A cache keeps at least one part in this many of its limit.
-const CACHE_MIN_DIVISOR: usize = 10;
+/// A cache keeps at least one part in this many of the budget.
+const CACHE_MIN_DIVISOR: usize = 20;
 
 /// The limits of a broker's memory pools. Each is for the whole broker, not for one shard. Memory is allocated when it
 /// is needed.
@@ -65,7 +65,7 @@ impl MemoryConfig {
             read_cache_bytes: percent(50),
             wal_index_bytes: percent(5),
             wal_download_bytes: percent(5),
-            tiered_cache_bytes: percent(50),
+            tiered_cache_bytes: percent(25),
             coordinator_bytes: percent(25),
         }
     }
@@ -76,13 +76,16 @@ impl MemoryConfig {
         self.budget_bytes / 10
     }
 
-    /// Returns the capacity of a cache on one of `shards`, given its limit and what that shard's other pools hold.
+    /// Returns the capacities of the local and the tiered read cache of one of `shards`, whose other pools hold
+    /// `used_bytes`.
     ///
-    /// It is half of what they leave of the budget. The other half lets them grow until the next call shrinks the cache.
-    pub fn cache_capacity(&self, limit_bytes: usize, shards: usize, other_bytes: usize) -> usize {
-        let unused_bytes = (self.budget_bytes / shards).saturating_sub(other_bytes);
-        let limit_bytes = limit_bytes / shards;
-        (unused_bytes / 2).clamp(limit_bytes / CACHE_MIN_DIVISOR, limit_bytes)
+    /// The caches share half of what the pools leave of the budget. The other half lets the pools grow until the next
+    /// call shrinks the caches, and covers what they hold but do not count.
+    pub fn cache_capacities(&self, shards: usize, used_bytes: usize, is_tiered: bool) -> [usize; 2] {
+        let budget_bytes = self.budget_bytes / shards;
+        let borrowed_bytes = budget_bytes.saturating_sub(used_bytes) / if is_tiered { 4 } else { 2 };
+        let capacity = borrowed_bytes.max(budget_bytes / CACHE_MIN_DIVISOR);
+        [self.read_cache_bytes, self.tiered_cache_bytes].map(|limit_bytes| capacity.min(limit_bytes / shards))
     }
 }
 
@@ -115,8 +118,8 @@ mod tests {
     #[test]
     fn caches_take_what_the_other_pools_leave_and_all_fit_into_the_budget() {
         let memory = MemoryConfig::divide(2000);
-        let capacity = |other_bytes| memory.cache_capacity(memory.read_cache_bytes, 2, other_bytes);
-        assert_eq!([0, 400, 900, 5000].map(capacity), [500, 300, 50, 50]);
+        assert_eq!([0, 400, 950, 5000].map(|used| memory.cache_capacities(2, used, false)[0]), [500, 300, 50, 50]);
+        assert_eq!(memory.cache_capacities(2, 400, true), [150, 150]);
         let pools = [
             memory.tail_bytes,
             memory.request_bytes,
@@ -125,8 +128,7 @@ mod tests {
             memory.response_bytes,
             memory.wal_index_bytes,
             memory.wal_download_bytes,
-            memory.cache_capacity(memory.read_cache_bytes, 1, usize::MAX),
-            memory.cache_capacity(memory.tiered_cache_bytes, 1, usize::MAX),
+            memory.cache_capacities(1, usize::MAX, true).iter().sum(),
         ];
         assert_eq!(pools.iter().sum::<usize>(), 1940);
     }

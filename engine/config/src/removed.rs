@@ -55,10 +55,6 @@ const REMOVED_KEYS: &[(&str, &[&str])] = &[
         &["remote.log.price.source", "remote.wal.price.source"],
     ),
     (
-        "Use `remote.log.metrics.cost.attribution.enabled`, which has the same effect.",
-        &["remote.log.metrics.client.id.enabled"],
-    ),
-    (
         "Delete it. The interval is fixed at 5 seconds, and `shard.balance.enable` turns the moves off.",
         &["shard.balance.interval.ms"],
     ),

@@ -94,6 +94,12 @@ fn quota_window(values: &ConfigValues, quota: &str) -> Duration {
     Duration::from_secs(get("num") * get("size.seconds"))
 }
 
+pub(crate) fn parse_cost_attribution(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    let names = ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"];
+    config.tiered_storage.cost_attribution_enabled = names.iter().any(|name| values.get(name).is_true());
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,6 +111,16 @@ mod tests {
         let on = ("remote.log.storage.system.enable", "true");
         assert!(read(&[on]).is_err());
         assert!(read(&[on, ("remote.log.storage.url", "s3://cold/tier")]).is_ok());
+    }
+
+    #[test]
+    fn either_key_enables_cost_attribution() {
+        let is_enabled =
+            |more: &[(&str, &str)]| read(more).expect("the config is valid").tiered_storage.cost_attribution_enabled;
+        assert!(!is_enabled(&[]));
+        for name in ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"] {
+            assert!(is_enabled(&[(name, "true")]), "{name}");
+        }
     }
 
     #[test]

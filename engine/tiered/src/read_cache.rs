@@ -524,11 +524,13 @@ impl RemoteReadCache {
         }
     }
 
-    /// Changes the capacity. Pinned entries stay, so further downloads may have to wait until those have been read.
-    pub fn set_capacity(&self, max_bytes: usize) {
-        self.max_bytes.set(max_bytes);
+    /// Moves the capacity towards `target_bytes`. It shrinks only as far as the pinned entries leave the reserve free,
+    /// so that a fetch can still download what it waits for. Read-ahead pauses until it has reached the target.
+    pub fn set_capacity(&self, target_bytes: usize) {
         let mut entries = self.entries.borrow_mut();
-        let retained_bytes = max_bytes.max(entries.pinned_bytes());
+        let needed_bytes = entries.pinned_bytes() / (RESERVE_DIVISOR - 1) * RESERVE_DIVISOR;
+        self.max_bytes.set(target_bytes.max(needed_bytes.min(self.max_bytes.get())));
+        let retained_bytes = self.max_bytes.get().max(entries.pinned_bytes());
         entries.shrink_to(retained_bytes);
     }
 

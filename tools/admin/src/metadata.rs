@@ -48,6 +48,8 @@ pub struct ClusterMetadata {
     /// The topics that the user may describe, by name.
     pub topics: BTreeMap<String, Arc<TopicMetadata>>,
     pub permissions: Permissions,
+    /// Whether the controller has failed to list the reassignments in progress.
+    pub lacks_reassignments: bool,
 }
 
 #[derive(Default)]
@@ -64,7 +66,7 @@ pub struct BrokerMetadata {
 pub struct TopicMetadata {
     pub id: TopicId,
     pub name: String,
-    /// The effective values of a few keys.
+    /// The effective values of a few keys, or none if the user lacks DescribeConfigs.
     pub configs: Configs,
     /// The partitions, in index order.
     pub partitions: Vec<PartitionMetadata>,
@@ -128,6 +130,7 @@ impl ClusterMetadata {
             brokers: brokers.collect(),
             topics: topics.collect(),
             permissions: Permissions(cluster.cluster_authorized_operations),
+            lacks_reassignments: false,
         }
     }
 
@@ -140,9 +143,13 @@ impl ClusterMetadata {
         self.brokers.keys().map(request).collect()
     }
 
-    pub fn add_broker_configs(&mut self, id: BrokerId, response: DescribeConfigsResponse) {
+    /// Without a response, the broker keeps the configs that it had in the `earlier` metadata.
+    pub fn add_broker_configs(&mut self, id: BrokerId, response: Option<DescribeConfigsResponse>, earlier: &Self) {
         let Some(broker) = self.brokers.get_mut(&id) else { return };
-        broker.configs = response.results.into_iter().flat_map(configs_of).collect();
+        broker.configs = match response {
+            Some(response) => response.results.into_iter().flat_map(configs_of).collect(),
+            None => earlier.brokers.get(&id).map(|broker| broker.configs.clone()).unwrap_or_default(),
+        };
         // Metadata lists a read replica as a member of the ISR, but it does not count for acks=all.
         if broker.is_read_replica() {
             for partition in self.topics.values_mut().flat_map(|topic| &mut Arc::make_mut(topic).partitions) {
@@ -300,7 +307,11 @@ pub(crate) mod tests {
         let name = READ_REPLICA.to_owned();
         let configs = vec![DescribeConfigsResourceResult { name, value: Some("true".into()), ..Default::default() }];
         let results = vec![DescribeConfigsResult { configs, ..Default::default() }];
-        metadata.add_broker_configs(id, DescribeConfigsResponse { results, ..Default::default() });
+        metadata.add_broker_configs(
+            id,
+            Some(DescribeConfigsResponse { results, ..Default::default() }),
+            &ClusterMetadata::default(),
+        );
         let partition = metadata.partitions().next().unwrap();
         assert_eq!((&partition.replicas, &partition.isr), (&broker_ids(&[1, 2]), &broker_ids(&[1])));
     }

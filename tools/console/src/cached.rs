@@ -36,6 +36,10 @@ impl<T> Cached<T> {
         Ok(value)
     }
 
+    pub(crate) fn clear(&self) {
+        self.0.take();
+    }
+
     /// Returns the latest value, however old it is.
     pub(crate) fn latest(&self) -> Option<Rc<T>> {
         self.0.borrow().as_ref().map(|(value, _)| value.clone())

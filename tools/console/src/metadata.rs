@@ -6,7 +6,7 @@ use sakia_admin::metadata::ClusterMetadata;
 use sakia_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 
 use crate::brokers::{Address, CALL_TIMEOUT, CONTROLLER_TIMEOUT};
-use crate::{BrokerError, Level, PageContext, join_all};
+use crate::{BrokerError, PageContext, join_all};
 
 /// How long a page waits for the list of all topics, which can have many megabytes.
 const TOPICS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,18 +19,19 @@ pub(crate) async fn read(context: &PageContext, address: &Address) -> Result<Clu
     for request in metadata.topic_config_requests() {
         metadata.add_topic_configs(context.call_at(address, &request, TOPICS_TIMEOUT).await?);
     }
+    let earlier = context.user().metadata.latest().unwrap_or_default();
     let requests = metadata.broker_config_requests();
     let calls = requests.iter().map(|(id, request)| context.call_in(&metadata, *id, request, CALL_TIMEOUT));
     for ((id, _), response) in requests.iter().zip(join_all(calls).await) {
         // A page reports a broker that fails only if it needs that broker itself.
-        metadata.add_broker_configs(*id, response.unwrap_or_default());
+        metadata.add_broker_configs(*id, response.ok(), &earlier);
     }
     if metadata.may_have_reassignments() {
         let request = ListPartitionReassignmentsRequest { topics: None, ..Default::default() };
         // A timeout is the controller's fault, so the page goes on asking this broker.
         match context.user().clients.call(address, &request, CONTROLLER_TIMEOUT).await {
             Ok(response) if response.error_code == 0 => metadata.add_reassignments(response),
-            _ => context.notice(Level::Warning, "The controller has not listed the reassignments in progress."),
+            _ => metadata.lacks_reassignments = true,
         }
     }
     Ok(metadata)

@@ -1,7 +1,7 @@
 //! Decides whether a request is served, and dispatches it.
 //!
-//! A page needs `console.auth.token` or a client certificate if the token is set. It then needs a session if the console
-//! has logins, and otherwise a trusted peer.
+//! A page needs `console.auth.token` or a client certificate if the token is set. It then needs a session if the
+//! console has logins, and otherwise a trusted peer.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -171,7 +171,7 @@ impl Router {
             username => form.username,
             error => error.as_ref().map(LoginError::to_string),
             is_https => self.services.config.http.tls.is_some(),
-            accepts_tokens => !matches!(error, Some(LoginError::NoBroker(_))) && self.authenticator.accepts_tokens().await,
+            accepts_tokens => self.authenticator.accepts_tokens().await,
         };
         let mut page = Page::new("login.html", "Log in", view).without_refresh();
         page.status = error.as_ref().map_or(StatusCode::OK, LoginError::status);

@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use sakia_admin::health::HEARTBEAT_FAILING;
 use sakia_admin::metrics::{History, SAMPLING_INTERVAL};
 use sakia_io::{Instant, LogRateLimiter, now, sleep, sleep_until, wall_clock_ms};
+use sakia_metrics::samples;
 use sakia_protocol::ids::BrokerId;
 use tracing::warn;
 
@@ -16,6 +18,8 @@ use crate::PageContext;
 use crate::context::Services;
 use crate::groups::history::{LAG_INTERVAL, LagHistory};
 use crate::groups::{lag, list_groups};
+
+const HISTORY_AGE_MAX_MS: i64 = 30_000;
 
 pub(crate) struct Histories {
     /// The start of the console on both clocks. Points take monotonic times, so a step of the clock distorts no rate.
@@ -29,26 +33,40 @@ impl Histories {
         Self { start: (now(), wall_clock_ms()), metrics: RefCell::default(), lag: RefCell::default() }
     }
 
+    /// Returns the history of a broker, unless the sampler has stopped reaching it. Old rates would pass for current.
     pub(crate) fn of_broker(&self, id: BrokerId) -> Arc<History> {
-        self.metrics.borrow().get(&id).cloned().unwrap_or_default()
+        let oldest_ms = self.now_ms() - HISTORY_AGE_MAX_MS;
+        let is_current = |history: &&Arc<History>| history.span().is_some_and(|(_, end_ms)| end_ms >= oldest_ms);
+        self.metrics.borrow().get(&id).filter(is_current).cloned().unwrap_or_default()
     }
 
     fn record(&self, id: BrokerId, page: &str) {
+        Arc::make_mut(self.metrics.borrow_mut().entry(id).or_default()).record(self.now_ms(), page);
+    }
+
+    fn now_ms(&self) -> i64 {
         let (started_at, start_ms) = self.start;
-        let time_ms = start_ms.saturating_add(i64::try_from((now() - started_at).as_millis()).unwrap_or(i64::MAX));
-        Arc::make_mut(self.metrics.borrow_mut().entry(id).or_default()).record(time_ms, page);
+        start_ms.saturating_add(i64::try_from((now() - started_at).as_millis()).unwrap_or(i64::MAX))
     }
 }
 
 /// Samples the metrics of the brokers in the latest metadata, which [`run_lag_sampling_loop`] keeps current.
 pub(crate) async fn run_metrics_sampling_loop(services: Rc<Services>) {
-    let prefixes = History::metric_prefixes();
+    let prefixes = [History::metric_prefixes(), vec![HEARTBEAT_FAILING]].concat();
     loop {
         let next = now() + SAMPLING_INTERVAL;
         let mut context = PageContext::new(services.clone(), services.own_user.clone(), "");
         let has_metadata = context.use_latest_metadata() || context.load_metadata().await.is_ok();
         if has_metadata && context.can_describe_cluster() {
-            context.for_each_page(None, &prefixes, |id, page| services.histories.record(id, &page)).await;
+            let accept = |id, page: String| {
+                services.histories.record(id, &page);
+                // A broker that cannot reach the controller still responds, but with old metadata.
+                if samples(&page).any(|sample| sample.family == HEARTBEAT_FAILING && sample.value > 0.0) {
+                    let broker = &context.metadata().brokers[&id];
+                    services.bootstrap.demote(&(broker.host.clone(), broker.port));
+                }
+            };
+            context.for_each_page(None, &prefixes, accept).await;
             services.histories.metrics.borrow_mut().retain(|id, _| context.metadata().brokers.contains_key(id));
         }
         sleep_until(next).await;
@@ -62,6 +80,8 @@ pub(crate) async fn run_lag_sampling_loop(services: Rc<Services>) {
         let mut context = PageContext::new(services.clone(), services.own_user.clone(), "");
         let problem = match context.load_metadata().await {
             Ok(()) => {
+                // An earlier result must not be recorded with a new time.
+                services.own_user.lags.clear();
                 let lags = lag::read_all(&context, &list_groups(&context).await).await;
                 services.histories.lag.borrow_mut().record(now(), &lags);
                 let text = "The console's own user lacks the Describe permission on the cluster.";

@@ -1,4 +1,5 @@
-//! The `sakia` binary: the processes of a cluster (`server`, `console`, `bucket` and `dev`), and the help of all commands.
+//! The `sakia` binary: the processes of a cluster (`server`, `console`, `bucket` and `dev`), and the help of all
+//! commands.
 //!
 //! The admin commands are in [`sakia_cli`]. The tests of `help` enforce the conventions that all commands share.
 

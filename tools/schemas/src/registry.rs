@@ -139,7 +139,11 @@ impl Lookup<'_> {
                 return Err(SchemaError::InvalidSchema(format!("it has more than {REFERENCES_MAX} references")));
             }
             let missing = SchemaError::InvalidSchema(format!("version {version} of the subject {subject} is missing"));
-            let response = self.get(&path, missing)?;
+            // The registry has responded once, so a schema with slow references must not keep others from being read.
+            let response = self.get(&path, missing).map_err(|error| match error {
+                SchemaError::Unreachable(cause) => SchemaError::Rejected(cause),
+                other => other,
+            })?;
             self.add(name, response)?;
         }
         self.sources.push(Source { name, text: response.schema });

@@ -257,17 +257,19 @@ impl Shard {
         }
     }
 
-    /// Lets each cache borrow from the memory that the shard's pools, which hold `used_bytes`, leave unused.
-    fn resize_caches(&self, used_bytes: usize) {
-        let memory = &self.replicas.config.memory;
+    /// Lets the caches borrow from the memory that is unused. All pools of the shard together hold `total_bytes`.
+    fn resize_caches(&self, total_bytes: usize) {
+        let context = self.replicas.context();
         let shards = self.replicas.placement.shard_count();
-        let capacity = |limit_bytes, cached_bytes| {
-            memory.cache_capacity(limit_bytes, shards, used_bytes.saturating_sub(cached_bytes))
-        };
-        let local = &self.replicas.context().read_cache;
-        local.set_capacity(capacity(memory.read_cache_bytes, local.in_use()));
+        let cached_bytes = context.read_cache.in_use() + self.tiered.as_ref().map_or(0, |tiered| tiered.cached_bytes());
+        // One shard may hold all producer state of the broker, so every shard gives way to it.
+        let own_bytes = total_bytes.saturating_sub(cached_bytes + context.producer_memory.in_use());
+        let used_bytes = own_bytes + context.producer_memory.in_use_by_broker() / shards;
+        let memory = &self.replicas.config.memory;
+        let [local_bytes, tiered_bytes] = memory.cache_capacities(shards, used_bytes, self.tiered.is_some());
+        context.read_cache.set_capacity(local_bytes);
         if let Some(tiered) = &self.tiered {
-            tiered.set_cache_capacity(capacity(memory.tiered_cache_bytes, tiered.cached_bytes()));
+            tiered.set_cache_capacity(tiered_bytes);
         }
     }
 

@@ -1680,8 +1680,16 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "remote.log.metrics.cost.attribution.enabled",
         ConfigType::Boolean,
         "false",
-        Effect::Set(|c, v| c.tiered_storage.cost_attribution_enabled = v.is_true()),
+        Effect::Parse(tiered::parse_cost_attribution),
         "Whether reads from tiered storage and their cost are tracked by client ID and topic (KIP-1267).",
+    ),
+    key(
+        "remote.log.metrics.client.id.enabled",
+        ConfigType::Boolean,
+        "false",
+        Effect::ParsedWith("remote.log.metrics.cost.attribution.enabled"),
+        "The name that Apache Kafka plans to use for `remote.log.metrics.cost.attribution.enabled`. Either key \
+         enables cost attribution.",
     ),
     key(
         "remote.log.metrics.max.client.sensors",

@@ -80,6 +80,11 @@ impl ProducerMemory {
         self.in_use.get()
     }
 
+    /// Returns the memory that the logs of all shards use.
+    pub fn in_use_by_broker(&self) -> usize {
+        self.budget.in_use()
+    }
+
     /// Reports the broker's use to the gauge. Call this every few seconds.
     pub fn record_usage(&self) {
         self.budget.gauge.record(self.budget.in_use(), self.budget.limit());

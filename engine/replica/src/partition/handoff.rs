@@ -101,7 +101,6 @@ impl DetachedPartition {
         let replica = LocalReplica::new(context, hooks, self.key, config, log, log_dir, self.high_watermark);
         let partition = Partition::new(replica);
         let replica = &partition.replica;
-        // With object acknowledgement, the high watermark can be above the written offset.
         replica.reset_high_watermark(self.high_watermark);
         replica.work.set(self.work);
         if let Some(leader) = self.leader {

@@ -42,7 +42,7 @@ pub struct ShardContext {
     /// When the broker sent the last heartbeat that found it unfenced, as far as this shard knows.
     pub(crate) unfenced_at: Cell<Option<Instant>>,
     tail_memory: Rc<TailMemory>,
-    pub(crate) producer_memory: Rc<ProducerMemory>,
+    pub producer_memory: Rc<ProducerMemory>,
     open_files: Rc<OpenFiles>,
     search_permit: Rc<Semaphore>,
     pub read_cache: Rc<ReadCache>,

@@ -424,7 +424,7 @@ impl SequencedStream {
                 while self.context.bucket_state.may_have_missed_seal(now()) && self.is_writing_to(&upload.location) {
                     sleep(RETRY_BACKOFF_MAX).await;
                 }
-                self.publish_in_order(upload.object).await;
+                self.publish_in_order(&upload.location, upload.object).await;
             }
             Err(PutError::RetriesExhausted { attempts, last: error }) => {
                 debug!(object = %upload.object.key(), attempts, %error, "failed to upload WAL object; retrying");
@@ -451,9 +451,10 @@ impl SequencedStream {
     }
 
     /// Records a successful upload, and publishes all objects that no longer wait for an earlier one.
-    async fn publish_in_order(&self, object: FrozenObject) {
+    async fn publish_in_order(&self, location: &StreamLocation, object: FrozenObject) {
         let reference = object.reference();
-        match self.open.borrow_mut().as_mut().filter(|open| open.location.id == reference.stream()) {
+        let is_open = self.is_writing_to(location);
+        match self.open.borrow_mut().as_mut().filter(|_| is_open) {
             Some(open) => drop(open.unpublished.insert(reference.sequence - SEQUENCED_BASE, object)),
             // The stream was closed during the upload, so nothing in it is acknowledged any more.
             None => return self.release_memory(&object),

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_config::ZoneRanges;
 use sakia_config::internal_topics::is_internal;
-use sakia_config::{MIN_INSYNC_REPLICAS, ZoneRanges};
 use sakia_metadata::replica_sets::FanOut;
 use sakia_protocol::ids::BrokerId;
 
@@ -40,14 +40,14 @@ pub(super) fn topic_advice(metadata: &ClusterMetadata) -> Vec<Advice> {
     let racks = racks(metadata);
     let has_zones = racks.values().flatten().collect::<BTreeSet<_>>().len() > 1;
     let exposure_of = |topic: &TopicMetadata| {
-        let min_isr = topic.configs.contains_key(MIN_INSYNC_REPLICAS).then(|| topic.min_isr());
+        let min_isr = topic.min_isr();
         let replicas = topic.partitions.iter().map(|partition| &partition.replicas[..]);
         replicas.filter_map(|replicas| exposure(replicas, &racks, has_zones, min_isr)).min()
     };
     let mut exposed = BTreeMap::<Exposure, Vec<String>>::new();
-    // In object mode, the bucket has every acknowledged record.
+    // In object mode, the bucket has every acknowledged record. Without its configs, a topic's mode is unknown.
     for topic in metadata.topics.values().filter(|topic| !is_internal(&topic.name) && !topic.has_object_ack()) {
-        if let Some(exposure) = exposure_of(topic) {
+        if let Some(exposure) = exposure_of(topic).filter(|_| !topic.configs.is_empty()) {
             exposed.entry(exposure).or_default().push(topic.name.clone());
         }
     }
@@ -74,14 +74,14 @@ fn zones_without_leader(metadata: &ClusterMetadata, racks: &Racks<'_>) -> Option
 }
 
 /// Returns the most severe exposure of a partition that the cluster has the brokers to avoid.
-fn exposure(replicas: &[BrokerId], racks: &Racks<'_>, has_zones: bool, min_isr: Option<usize>) -> Option<Exposure> {
+fn exposure(replicas: &[BrokerId], racks: &Racks<'_>, has_zones: bool, min_isr: usize) -> Option<Exposure> {
     let rack = |id| racks.get(id).copied().flatten();
     match replicas {
         [_] => (racks.len() > 1).then_some(Exposure::OneReplica),
         [first, others @ ..] if has_zones && others.iter().all(|id| rack(id).is_some() && rack(id) == rack(first)) => {
             Some(Exposure::OneZone)
         }
-        _ => (replicas.len() >= 3 && min_isr == Some(1)).then_some(Exposure::MinIsrOfOne),
+        _ => (replicas.len() >= 3 && min_isr == 1).then_some(Exposure::MinIsrOfOne),
     }
 }
 
@@ -220,7 +220,7 @@ mod tests {
     fn exposure_is_reported_only_if_the_cluster_can_avoid_it() {
         let of = |replicas: &[i32], names: &[_], has_zones, min_isr| {
             let replicas: Vec<_> = replicas.iter().copied().map(BrokerId::new).collect();
-            exposure(&replicas, &racks_of(names), has_zones, Some(min_isr))
+            exposure(&replicas, &racks_of(names), has_zones, min_isr)
         };
         let zones = [Some("a"), Some("a"), Some("b")];
         assert_eq!(of(&[1], &zones, true, 1), Some(Exposure::OneReplica));

@@ -28,7 +28,7 @@ use crate::topology::{BrokerStatus, Topology};
 
 pub(crate) const BROKER_STATE: &str = "kafka_server_kafkaserver_brokerstate";
 pub(crate) const IMPAIRED: &str = "sakia_broker_impaired";
-const HEARTBEAT_FAILING: &str = "sakia_broker_heartbeat_failing";
+pub const HEARTBEAT_FAILING: &str = "sakia_broker_heartbeat_failing";
 const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
 const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount";
 const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";

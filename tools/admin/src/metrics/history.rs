@@ -82,7 +82,7 @@ impl SeriesName {
 }
 
 /// A period between two times.
-pub(super) type Period = (i64, i64);
+pub type Period = (i64, i64);
 
 impl History {
     /// Returns the prefixes of the families that [`Self::record`] needs.
@@ -134,7 +134,7 @@ impl History {
     }
 
     /// Returns the times of the first and the last point.
-    pub(super) fn span(&self) -> Option<Period> {
+    pub fn span(&self) -> Option<Period> {
         Some((*self.times.first()?, *self.times.last()?))
     }
 

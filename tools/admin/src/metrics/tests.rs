@@ -37,7 +37,7 @@ fn new_and_missing_brokers_cause_no_spike_and_are_named() {
 #[test]
 fn totals_are_distorted_neither_by_restarts_nor_by_topics_that_come_and_go() {
     let mut history = History::default();
-    let points: [(u32, &[(&str, u32)], f64); 5] = [
+    let points = [
         (1, &[("a", 100), ("b", 50)], 0.0),
         (1, &[("a", 110), ("__consumer_offsets", 900)], 10.0),
         (1, &[("a", 111), ("b", 2)], 3.0),

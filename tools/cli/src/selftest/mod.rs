@@ -226,6 +226,12 @@ fn run_parts(args: &SelftestArgs, plan: &Plan, interrupt: &Arc<AtomicBool>, repo
     if let Some(url) = plan.cluster.as_ref().and_then(|cluster| cluster.tier_url.as_deref()) {
         report.run("tiered storage bucket", Some(url), || Ok(bucket::measure(url, &plan.scenario, &limit)?.outcome()));
     }
+    if let Some(cluster) = plan.cluster.as_ref().filter(|_| args.bucket.is_none()) {
+        let hides_wal = cluster.has_remote_wal && cluster.wal_url.is_none();
+        if hides_wal || cluster.has_tiered_storage && cluster.tier_url.is_none() {
+            report.run("bucket", None, || Ok(Outcome::skipped("the brokers hide its URL; pass --bucket")));
+        }
+    }
     measured.has_failures = report.count(Status::Failed) > 0;
     report.run("prediction", None, || Ok(prediction::predict(&plan.scenario, &measured).outcome()));
     if let Some(cluster) = plan.cluster.as_ref().filter(|_| args.fault_test.faults) {

@@ -1,6 +1,6 @@
 //! Has a broker check the credentials that Kafka clients use: SCRAM and PLAIN passwords, and OAUTHBEARER tokens.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,15 +10,19 @@ use sakia_io::{Instant, now};
 use sakia_metadata::scram::ScramMechanism;
 use sakia_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use sakia_security::Secret;
-use sakia_security::config::{SaslClientConfig, TokenSource};
+use sakia_security::config::{ClientSecurityConfig, SaslClientConfig, TokenSource};
 
 use super::{LoginError, LoginForm};
-use crate::brokers::{Address, CALL_TIMEOUT};
+use crate::brokers::Address;
 use crate::context::Services;
 use crate::user::User;
 
 const PLAIN: &str = "PLAIN";
-pub(super) const OAUTHBEARER: &str = "OAUTHBEARER";
+const OAUTHBEARER: &str = "OAUTHBEARER";
+
+/// How long a broker may take for the handshakes and the first response. Two attempts fit into the time that the HTTP
+/// server grants a visitor who has not logged in.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the mechanisms of the listener are remembered.
 const MECHANISMS_LIFETIME: Duration = Duration::from_mins(1);
@@ -27,11 +31,22 @@ const MECHANISMS_LIFETIME: Duration = Duration::from_mins(1);
 pub(super) struct CredentialVerifier {
     /// The mechanisms that the listener offers, and when they expire.
     mechanisms: RefCell<Option<(Vec<String>, Instant)>>,
+    /// The time until which the login form starts no further probe, because anybody can request it.
+    next_probe_at: Cell<Option<Instant>>,
 }
 
 impl CredentialVerifier {
+    pub(super) async fn accepts_tokens(&self, services: &Services) -> bool {
+        if self.next_probe_at.get().is_none_or(|time| time <= now()) {
+            self.next_probe_at.set(Some(now() + LOGIN_TIMEOUT));
+            // After a failure, the last known mechanisms apply.
+            let _ = self.mechanisms(services).await;
+        }
+        self.mechanisms.borrow().as_ref().is_some_and(|(mechanisms, _)| mechanisms.iter().any(|it| it == OAUTHBEARER))
+    }
+
     /// Returns the SASL mechanisms of the listener, which it lists in response to a handshake.
-    pub(super) async fn mechanisms(&self, services: &Services) -> Result<Vec<String>, LoginError> {
+    async fn mechanisms(&self, services: &Services) -> Result<Vec<String>, LoginError> {
         if let Some((mechanisms, _)) = self.mechanisms.borrow().as_ref().filter(|(_, expiry)| now() < *expiry) {
             return Ok(mechanisms.clone());
         }
@@ -40,7 +55,7 @@ impl CredentialVerifier {
         let request = SaslHandshakeRequest { mechanism: own.to_owned() };
         let probe = connect_as(services, None, None).await?;
         let response =
-            services.bootstrap.on_any(async |address| probe.clients.call(address, &request, CALL_TIMEOUT).await);
+            services.bootstrap.on_any(async |address| probe.clients.call(address, &request, LOGIN_TIMEOUT).await);
         let mechanisms = response.await?.mechanisms;
         self.mechanisms.replace(Some((mechanisms.clone(), now() + MECHANISMS_LIFETIME)));
         Ok(mechanisms)
@@ -50,7 +65,7 @@ impl CredentialVerifier {
     pub(super) async fn verify(&self, services: &Services, form: &LoginForm) -> Result<User, LoginError> {
         let offered = self.mechanisms(services).await?;
         let (name, candidates, rejection) = if form.token.expose().is_empty() {
-            (form.username.clone(), password_logins(form), LoginError::WrongPassword)
+            (form.username.clone(), password_logins(form, &services.config.client), LoginError::WrongPassword)
         } else {
             let token = TokenSource::Fixed(form.token.clone());
             let login = SaslClientConfig::OAuthBearer { token, extensions: BTreeMap::new() };
@@ -60,7 +75,7 @@ impl CredentialVerifier {
             let user = connect_as(services, Some(name.clone()), Some(login)).await?;
             let is_accepted = async |address: &Address| match user
                 .clients
-                .call(address, &ClusterMetadata::cluster_request(), CALL_TIMEOUT)
+                .call(address, &ClusterMetadata::cluster_request(), LOGIN_TIMEOUT)
                 .await
             {
                 Ok(_) => Ok(true),
@@ -84,12 +99,20 @@ async fn connect_as(
     Ok(User::new(name, connector.map_err(|_| LoginError::InvalidToken)?))
 }
 
-/// PLAIN comes last, because it reveals the password to the broker.
-fn password_logins(LoginForm { username, password, .. }: &LoginForm) -> Vec<SaslClientConfig> {
+/// PLAIN reveals the password, so it comes last. It also needs TLS, unless the operator has chosen it for the console.
+fn password_logins(
+    LoginForm { username, password, .. }: &LoginForm,
+    own: &ClientSecurityConfig,
+) -> Vec<SaslClientConfig> {
     let scram =
         |mechanism| SaslClientConfig::Scram { mechanism, username: username.clone(), password: password.clone() };
     let plain = SaslClientConfig::Plain { username: username.clone(), password: password.clone() };
-    vec![scram(ScramMechanism::Sha512), scram(ScramMechanism::Sha256), plain]
+    let allows_plain = own.tls.is_some() || matches!(own.sasl, Some(SaslClientConfig::Plain { .. }));
+    [ScramMechanism::Sha512, ScramMechanism::Sha256]
+        .map(scram)
+        .into_iter()
+        .chain(allows_plain.then_some(plain))
+        .collect()
 }
 
 fn mechanism_name(login: &SaslClientConfig) -> &'static str {

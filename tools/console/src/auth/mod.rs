@@ -23,7 +23,7 @@ use crate::brokers::bootstrap::NoBroker;
 use crate::context::Services;
 use crate::user::User;
 use attempts::LoginAttempts;
-use credentials::{CredentialVerifier, OAUTHBEARER};
+use credentials::CredentialVerifier;
 use sessions::Sessions;
 
 /// The least time from an attempt to its rejection.
@@ -67,7 +67,7 @@ pub(crate) enum LoginError {
     InvalidToken,
     #[error("There have been too many failed attempts from your address. Try again in a minute.")]
     TooManyAttempts,
-    /// The cause names a broker, so only the log has it.
+    /// The cause names a broker, so it is not shown.
     #[error("No broker responds, so the credentials cannot be checked. Try again shortly.")]
     NoBroker(#[from] NoBroker),
 }
@@ -110,8 +110,7 @@ impl Authenticator {
     }
 
     pub(crate) async fn accepts_tokens(&self) -> bool {
-        let mechanisms = self.verifier.mechanisms(&self.services).await;
-        mechanisms.is_ok_and(|mechanisms| mechanisms.iter().any(|it| it == OAUTHBEARER))
+        self.verifier.accepts_tokens(&self.services).await
     }
 
     /// Returns the user of the session that the cookie of a request names.

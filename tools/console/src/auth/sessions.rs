@@ -15,6 +15,9 @@ use crate::user::User;
 
 const LIFETIME: Duration = Duration::from_hours(8);
 
+/// The time after which an unused session releases its copy of the metadata, which can have tens of megabytes.
+const IDLE_TIME: Duration = Duration::from_secs(30);
+
 /// The maximum number of sessions of one user, and of all users. A further login ends the oldest of them.
 const SESSIONS_PER_USER_MAX: usize = 32;
 const SESSIONS_MAX: usize = 256;
@@ -23,6 +26,7 @@ struct Session {
     id: Secret,
     user: Rc<User>,
     expires_at: Instant,
+    used_at: Instant,
 }
 
 impl Session {
@@ -58,15 +62,16 @@ impl Sessions {
         }
         let id = Secret::new(BASE64_URL_SAFE_NO_PAD.encode(random_bytes::<32>()));
         let cookie = self.cookie(id.expose(), LIFETIME);
-        sessions.push(Session { id, user: Rc::new(user), expires_at: now() + LIFETIME });
+        sessions.push(Session { id, user: Rc::new(user), expires_at: now() + LIFETIME, used_at: now() });
         cookie
     }
 
     /// Returns the user of a request, unless its session has expired or a broker has rejected its credentials since.
     pub(super) fn find(&self, headers: &HeaderMap) -> Option<Rc<User>> {
         let id = self.session_id(headers)?;
-        let sessions = self.sessions.borrow();
-        let session = sessions.iter().find(|session| session.id.matches(id.as_bytes()) && session.is_valid())?;
+        let mut sessions = self.sessions.borrow_mut();
+        let session = sessions.iter_mut().find(|session| session.id.matches(id.as_bytes()) && session.is_valid())?;
+        session.used_at = now();
         Some(session.user.clone())
     }
 
@@ -74,7 +79,13 @@ impl Sessions {
     pub(super) fn close_connections(&self) {
         let mut sessions = self.sessions.borrow_mut();
         sessions.retain(Session::is_valid);
-        sessions.iter().for_each(|session| session.user.clients.close_connections());
+        for session in sessions.iter() {
+            session.user.clients.close_connections();
+            if now() - session.used_at > IDLE_TIME {
+                session.user.metadata.clear();
+                session.user.lags.clear();
+            }
+        }
     }
 
     /// Ends the session of a request, and returns the `Set-Cookie` header that deletes its cookie.

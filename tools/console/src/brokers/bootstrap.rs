@@ -1,7 +1,6 @@
 //! Finds a broker for the requests that any broker can serve.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 
 use sakia_admin::metadata::ClusterMetadata;
 use sakia_admin::topology;
@@ -23,12 +22,12 @@ pub(crate) struct NoBroker {
 pub(crate) struct BootstrapServers {
     configured: Vec<Address>,
     /// A broker that fails moves to the back.
-    queue: RefCell<VecDeque<Address>>,
+    queue: RefCell<Vec<Address>>,
 }
 
 impl BootstrapServers {
     pub(crate) fn new(configured: Vec<Address>) -> Self {
-        Self { queue: RefCell::new(configured.iter().cloned().collect()), configured }
+        Self { queue: RefCell::new(configured.clone()), configured }
     }
 
     /// Runs `operation` on one broker after another, until it succeeds.
@@ -42,12 +41,17 @@ impl BootstrapServers {
             match operation(&address).await {
                 Ok(value) => return Ok(value),
                 Err(error) => {
-                    self.queue.borrow_mut().make_contiguous().sort_by_key(|other| *other == address);
+                    self.demote(&address);
                     failure = NoBroker { address, error };
                 }
             }
         }
         Err(failure)
+    }
+
+    /// Prefers all other brokers to this one.
+    pub(crate) fn demote(&self, address: &Address) {
+        self.queue.borrow_mut().sort_by_key(|other| other == address);
     }
 
     /// Adds the live brokers of the cluster, and forgets the others unless they are configured.
@@ -58,7 +62,7 @@ impl BootstrapServers {
         queue.retain(|address| live.contains(address) || self.configured.contains(address));
         for address in live {
             if !queue.contains(&address) {
-                queue.push_back(address);
+                queue.push(address);
             }
         }
     }

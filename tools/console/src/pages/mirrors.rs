@@ -6,7 +6,7 @@ use sakia_admin::replicas::ReplicaRequests;
 use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
 use serde::Serialize;
 
-use crate::{ListQuery, Page, PageContext, PageError, Pagination};
+use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination};
 
 #[derive(Serialize)]
 struct View {
@@ -25,6 +25,9 @@ struct MirrorRow {
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let list = ListQuery::parse(context, &["topic"])?;
     let mut topics = Vec::from_iter(context.metadata().topics.values());
+    if topics.iter().any(|topic| topic.configs.is_empty()) {
+        context.notice(Level::Info, "This page omits the topics on which you lack the DescribeConfigs permission.");
+    }
     topics.retain(|topic| state_of(topic) != MirrorState::None && list.matches(&topic.name));
     topics.sort_by(|a, b| list.order(a.name.cmp(&b.name)));
     let (shown, pagination) = list.paginate(topics);

@@ -51,6 +51,9 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     // ListPartitionReassignments needs the same permission.
     context.require_describe_cluster()?;
     let list = ListQuery::parse(context, &["topic"])?;
+    if context.metadata().lacks_reassignments {
+        return Err(PageError::Unavailable("No controller has listed the reassignments in progress.".to_owned()));
+    }
     let mut all = Vec::new();
     for topic in context.metadata().topics.values().filter(|topic| list.matches(&topic.name)) {
         let moving = (0..).zip(&topic.partitions).filter(|(_, partition)| partition.is_reassigning());

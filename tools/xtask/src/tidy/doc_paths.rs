@@ -57,7 +57,9 @@ fn link_targets(line: &str) -> impl Iterator<Item = &str> {
 /// Returns the texts in backticks that name a source file, or a path below a top-level directory.
 fn quoted_paths(line: &str) -> impl Iterator<Item = String> {
     let is_path = |text: &&str| {
-        let is_plain = text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "/._-{},".contains(c));
+        // Uppercase letters mark a placeholder, except in the name of a page.
+        let is_letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_uppercase() && text.ends_with(".md");
+        let is_plain = text.chars().all(|c| is_letter(c) || c.is_ascii_digit() || "/._-{},".contains(c));
         let is_source = SOURCE_EXTENSIONS.iter().any(|extension| text.ends_with(extension) && text != extension);
         let is_in_source_dir = text.split_once('/').is_some_and(|(dir, _)| dir == "src" || SOURCE_DIRS.contains(&dir));
         is_plain && (is_source || is_in_source_dir)
