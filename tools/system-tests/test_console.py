@@ -190,7 +190,7 @@ def test_probes_respond_without_a_controller(sandbox):
 
 @pytest.mark.full
 def test_console_starts_before_the_brokers_and_requires_its_token(sandbox):
-    cluster = ServerCluster(sandbox)
+    cluster = ServerCluster(sandbox, {"default.replication.factor": 2})
     cluster.start_console({"console.auth.token": "secret", "console.records": "none"})
     client = ConsoleClient(cluster)
     bearer = {"Authorization": "Bearer secret"}
@@ -241,8 +241,12 @@ def test_login_is_required_and_acls_apply(sandbox):
     visitor = ConsoleClient(cluster, with_certificate)
     responses = [visitor.request("GET", path, headers={"Authorization": "Bearer secret"}) for path in routes()]
     assert {(response.status, response.headers["Location"][:6]) for response in responses} == {(303, "/login")}
-
     client = ConsoleClient(cluster, tls=tls)
+    assert client.get("/login").status == 401
+
+    # Chromium would wait for its user to choose a certificate.
+    assert cluster.console.stop() == 0
+    cluster.start_console()
     cookie = client.log_in("admin", cluster.passwords["admin"]).headers["Set-Cookie"]
     assert cookie.startswith("__Host-") and all(flag in cookie for flag in ("HttpOnly", "SameSite", "Secure"))
     links = list(crawl(client.page))
@@ -252,12 +256,9 @@ def test_login_is_required_and_acls_apply(sandbox):
     client.log_in("alice", cluster.passwords["alice"])
     for link in links:
         response = client.get(link)
-        assert response.status in (200, 403), link
-        assert response.status == 403 or not any(name in response.text for name in ("payroll", "onerror")), link
+        assert response.status in (200, 403, 404), link
+        assert response.status != 200 or not any(name in response.text for name in ("payroll", "onerror")), link
 
-    # Chromium would wait for its user to choose a certificate.
-    assert cluster.console.stop() == 0
-    cluster.start_console()
     set_password(admin, "bob", "first")
     cluster.admin("acl", "create", "--principal", "bob", "--operation", "describe", "--topic", "payroll")
     other = ConsoleClient(cluster, tls)
@@ -304,6 +305,7 @@ def test_oauth_token_gives_a_session_until_it_expires(sandbox):
         "listener.name.client.oauthbearer.sasl.jaas.config": f"{OAUTH_MODULE} required;",
         "sasl.oauthbearer.jwks.endpoint.url": keys.as_uri(),
         "sasl.oauthbearer.expected.audience": AUDIENCE,
+        "sasl.oauthbearer.clock.skew.seconds": 0,
     }
     cluster.start(CONTROLLER)
     for node in BROKERS:

@@ -174,7 +174,12 @@ def test_console_and_its_history_outlast_all_brokers(sandbox):
     wait_until_idle(browser)
     records = 500
     produce(cluster, records)
-    wait_until_idle(browser)
+
+    def assert_charted():
+        browser.visit("/")
+        assert integral(line(browser, "Throughput")) == pytest.approx(records * RECORD_BYTES, rel=0.05)
+
+    eventually(assert_charted, 60)
     links = list(crawl(client.page))
 
     for node in BROKERS:
@@ -191,8 +196,7 @@ def test_console_and_its_history_outlast_all_brokers(sandbox):
     for node in BROKERS:
         cluster.restart(node)
     eventually(assert_recovered, 90)
-    wait_until_idle(browser)
-    assert integral(line(browser, "Throughput")) == pytest.approx(records * RECORD_BYTES, rel=0.05)
+    eventually(assert_charted, 60)
 
 
 @pytest.mark.full

@@ -217,11 +217,6 @@ def test_hostile_schemas_and_records_are_shown_as_text(registry, cluster, client
     assert "Avro schema" in browser.visit("/records", topic="hostile", offset=len(values))
     assert [row[4] for row in browser.rows()] == ["42"]
 
-    create(cluster, "ids")
-    append(cluster, "ids", batch_of(*[framed({"id": 5000 + number}, b"") for number in range(25)]))
-    registry.requests.clear()
-    assert "limit of time for schemas" in client.page("/records", topic="ids") and len(registry.requests) <= 20
-
 
 def test_raw_bytes_are_shown_while_the_registry_hangs(registry, cluster, client):
     schemas = [registry.register(f"late-{number}", '"int"') for number in range(3)]

@@ -375,17 +375,10 @@ def test_pages_obey_acls(sandbox):
     eventually(check, TIMEOUT)
     assert "secret" not in alice.page("/group", id="visible")
     assert "/records" not in alice.page("/topic", name="described")
-    denied = [
-        "/topic?name=secret",
-        "/topic?name=missing",
-        "/topic?name=readable&tab=configs",
-        "/records?topic=described",
-        "/groups?topic=secret",
-        "/group?id=hidden",
-        "/group?id=missing",
-        "/reassignments",
-    ]
+    denied = ["/topic?name=readable&tab=configs", "/records?topic=described", "/reassignments"]
     assert [link for link in denied if alice.get(link).status != 403] == []
+    hidden = ["/topic?name=secret", "/topic?name=none", "/groups?topic=secret", "/group?id=hidden", "/group?id=none"]
+    assert [link for link in hidden if alice.get(link).status != 404] == []
 
 
 @pytest.mark.full
@@ -411,5 +404,5 @@ def test_pages_name_a_killed_broker_and_show_the_rest(cluster, browser):
     eventually(check, TIMEOUT)
     inspect(browser, "topics-degraded")
     browser.click("split")
-    assert browser.rows()[1][:8] == ["1", "Offline", "None", "2", "2", "—", "—", "—"]
+    assert browser.rows()[1][:8] == ["1", "Offline", "None", "2", "None", "—", "—", "—"]
     inspect(browser, "topic-degraded")

@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 /// The heading of each group, and its commands.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Daily use", &["topic", "group", "transaction", "cluster", "broker", "config", "cost"]),
-    ("Run Sakia", &["dev", "server", "bucket"]),
+    ("Run Sakia", &["dev", "server", "console", "bucket"]),
     ("Security", &["user", "acl", "quota", "profile"]),
     ("Maintenance", &["mirror", "tier", "store", "log", "wal"]),
     ("Performance", &["bench", "selftest", "tune"]),

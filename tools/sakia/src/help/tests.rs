@@ -34,9 +34,9 @@ const OFFLINE: &[&str] = &[
 
 /// The names of the commands that destroy nothing, or only with an option that says so, such as `--replace`. A command
 /// with any other name needs `--yes`, so the author of a new command has to decide.
-const HARMLESS: &str = "add bucket bundle check claim clients completion consume create describe dev disable dump e2e \
-    enable estimate explain health list metrics model move-partition partitions produce report run server set settings \
-    shards show status sweep use verify workloads";
+const HARMLESS: &str = "add bucket bundle check claim clients completion console consume create describe dev disable \
+    dump e2e enable estimate explain health list metrics model move-partition partitions produce report run server set \
+    settings shards show status sweep use verify workloads";
 
 /// Returns the commands without subcommands, by their path such as `topic create`.
 fn leaves() -> BTreeMap<String, Command> {

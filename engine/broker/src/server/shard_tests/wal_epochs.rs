@@ -164,7 +164,8 @@ fn only_the_stream_of_the_wal_epoch_acknowledges_records() {
                     manifest_crc32c: 0,
                 };
                 let (base, next, leader_epoch) = (range.base, range.next, range.leader_epoch);
-                let slice = IndexedSlice { object, start: 100, end: 200, base, next, leader_epoch, raw_length: 100 };
+                let raw_length = range.bytes.len().try_into().unwrap();
+                let slice = IndexedSlice { object, start: 100, end: 200, base, next, leader_epoch, raw_length };
                 let published = vec![PublishedSlice { key, generation: range.generation, slice }];
                 publisher.send(1, ShardMessage::RemoteWal(RemoteWalMessage::Published(published))).await;
             }
