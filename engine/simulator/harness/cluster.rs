@@ -15,7 +15,7 @@ use sakia_broker::server::{
     BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_combined, start_controller,
 };
 use sakia_config::{BrokerConfig, ProcessRole};
-use sakia_io::sim::{Client, Crash, Machine, World};
+use sakia_io::sim::{Client, Crash, Machine, Stalled, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_metrics::{Format, Registry};
@@ -32,6 +32,9 @@ use crate::checkers::coverage;
 use crate::checkers::history::{History, TopicPartition};
 use crate::checkers::request_checker::RequestChecker;
 use crate::harness::client::KafkaClient;
+use crate::workloads::producer::{self, Workload};
+
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Node ID of the first controller, unless a broker has it. Further controllers have consecutive IDs.
 const FIRST_CONTROLLER_ID: i32 = 9;
@@ -212,10 +215,7 @@ impl Cluster {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        cluster
-            .world
-            .block_on(&cluster.client_machine, Duration::from_secs(30), serving)
-            .expect("brokers did not start in time");
+        cluster.run_client(Duration::from_secs(30), serving).expect("brokers did not start in time");
         cluster
     }
 
@@ -383,6 +383,44 @@ impl Cluster {
             client.await;
             history.running.set(history.running.get() - 1);
         })
+    }
+
+    /// Spawns an idempotent producer that must finish before the run can end. Its client ID is the workload's writer.
+    pub fn spawn_producer(&self, history: &Rc<History>, workload: Workload) {
+        let kafka = KafkaClient::new(&workload.writer, &self.hosts());
+        self.spawn_awaited(history, producer::run(kafka, history.clone(), workload, self.world.random()));
+    }
+
+    /// Runs the simulation until `client` has finished on the clients' machine, for at most `limit` of virtual time.
+    pub fn run_client<T: 'static>(
+        &self,
+        limit: Duration,
+        client: impl Future<Output = T> + 'static,
+    ) -> Result<T, Stalled> {
+        self.world.block_on(&self.client_machine, limit, client)
+    }
+
+    pub fn create_topic(&self, name: &str, partitions: i32, replicas: i16, configs: &[(&str, &str)]) {
+        let kafka = KafkaClient::new("admin", &self.hosts());
+        let name = name.to_owned();
+        let configs: Vec<_> = configs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let creating = async move {
+            let configs: Vec<_> = configs.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+            kafka.create_topic(&name, partitions, replicas, &configs).await;
+        };
+        self.run_client(ADMIN_TIMEOUT, creating).expect("topic creation timed out");
+    }
+
+    pub fn alter_topic(&self, topic: &'static str, key: &'static str, value: &'static str) {
+        let kafka = KafkaClient::new("admin", &self.hosts());
+        let altering = async move { kafka.alter_topic(topic, key, value).await };
+        self.run_client(ADMIN_TIMEOUT, altering).expect("config change timed out");
+    }
+
+    pub fn delete_topic(&self, topic: &'static str) {
+        let kafka = KafkaClient::new("admin", &self.hosts());
+        let deleting = async move { kafka.delete_topic(topic).await };
+        self.run_client(ADMIN_TIMEOUT, deleting).expect("topic deletion timed out");
     }
 
     /// Signals the clients to stop and waits until they have.

@@ -30,7 +30,7 @@ fn disks_are_checked_again_after_a_power_loss() {
         assert!(run.history.lost_records.may_end_below(machine, &tp, end));
         assert!(!run.history.lost_records.may_end_below(machine, &tp, end + 1));
         let history = run.history.clone();
-        let _ = run.cluster.world.block_on(&run.cluster.client_machine, SECOND, async move {
+        let _ = run.cluster.run_client(SECOND, async move {
             // The checker looks only at a sample of the acknowledgements.
             for _ in 0..100 {
                 history.on_ack(&tp, end + 1000, &[Bytes::from_static(b"unwritten:0")], Acks::All);

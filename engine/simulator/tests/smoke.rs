@@ -18,7 +18,7 @@ fn topic_replicates_through_remote_wal_and_survives_leader_crash() {
     let mut cluster = Cluster::started(1, &ClusterSpec::default());
     let hosts = cluster.hosts();
     let tp = ("orders".to_owned(), 0);
-    let created = cluster.world.block_on(&cluster.client_machine, MINUTE, {
+    let created = cluster.run_client(MINUTE, {
         let kafka = KafkaClient::new("admin", &hosts);
         async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "1")]).await }
     });

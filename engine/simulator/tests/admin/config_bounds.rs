@@ -379,7 +379,7 @@ fn new_cluster() -> Cluster {
 fn run_workload(cluster: &mut Cluster, case: Option<Case>) -> Outcome {
     cluster.start_missing();
     let clients = run_clients(cluster.hosts(), cluster.brokers[0].config().transactions.max_timeout, case);
-    let result = cluster.world.block_on(&cluster.client_machine, 20 * STEP_TIMEOUT, clients);
+    let result = cluster.run_client(20 * STEP_TIMEOUT, clients);
     cluster.advance_clocks(Duration::from_hours(30 * 24));
     cluster.world.run_for(SECOND / 2);
     result.expect("every step has a timeout").err().unwrap_or(Outcome::Served)
@@ -407,7 +407,7 @@ fn workload_reaches_compaction_retention_tiering_and_the_remote_wal() {
     let kafka = KafkaClient::new("client", &cluster.hosts());
     let starts =
         async move { [kafka.offset("expiring", 0, EARLIEST).await, kafka.offset("tiered", 0, EARLIEST_LOCAL).await] };
-    let starts = cluster.world.block_on(&cluster.client_machine, STEP_TIMEOUT, starts).expect("the client timed out");
+    let starts = cluster.run_client(STEP_TIMEOUT, starts).expect("the client timed out");
     assert!(starts.iter().all(|start| matches!(start, Ok(1..))), "{starts:?}");
 }
 

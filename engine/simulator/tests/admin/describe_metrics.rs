@@ -1,23 +1,16 @@
 //! DescribeMetrics: the selection of families.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::Crash;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
 
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::tests::security::authorization::run;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
-
-fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
-    let admin = KafkaClient::new("admin", &cluster.hosts());
-    let client = async move { client(admin).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, client).expect("the client timed out")
-}
 
 fn describe(cluster: &Cluster, prefixes: &[&str]) -> DescribeMetricsResponse {
     let name_prefixes = Some(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());

@@ -22,7 +22,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let client = async move { client(&kafka).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, client).expect("the client timed out")
+    cluster.run_client(MINUTE, client).expect("the client timed out")
 }
 
 fn describe(cluster: &Cluster, broker: usize, request: DescribeReplicasRequest) -> Vec<TopicReplicas> {
@@ -94,7 +94,7 @@ fn log_end_offset_includes_unwritten_batches() {
     cluster.brokers[0].machine.disk().slow(5 * SECOND);
     let kafka = KafkaClient::new("writer", &cluster.hosts());
     let unanswered = async move { kafka.send("stalled", &batch()).await };
-    assert!(cluster.world.block_on(&cluster.client_machine, SECOND, unanswered).is_err());
+    assert!(cluster.run_client(SECOND, unanswered).is_err());
     let replica = describe(&cluster, 0, select("stalled", None, 1)).remove(0).partitions.remove(0);
     assert_eq!((replica.high_watermark, replica.log_end_offset), (1, 2));
 }
@@ -106,9 +106,8 @@ fn reason_for_direct_replication_follows_the_config_and_the_bucket() {
     run(&cluster, async |kafka| kafka.create_topic("orders", 1, 2, &[]).await);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
-    let kafka = KafkaClient::new("writer", &cluster.hosts());
     let workload = Workload::steady(&tp, "writer", Acks::All);
-    cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+    cluster.spawn_producer(&history, workload);
     let reason_after = |wait: Duration| {
         cluster.world.run_for(wait);
         let request = DescribeReplicasRequest { topics: None, direct_replication_only: true, max_partitions: 1000 };

@@ -13,7 +13,6 @@ use crate::checkers::history::{Acks, History};
 use crate::faults::config_changes::ConfigChange;
 use crate::harness::client::{KafkaClient, ProduceParams, REQUEST_TIMEOUT};
 use crate::harness::cluster::{Cluster, ClusterSpec};
-use crate::workloads::producer;
 use crate::workloads::producer::{Workload, encode};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -21,11 +20,11 @@ const MIN_INSYNC: &str = "min.insync.replicas";
 const INTERVAL: &str = "remote.wal.log.manager.combiner.task.interval.ms";
 
 /// Runs a client that bootstraps from the running brokers.
-fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
+pub fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
     let hosts = cluster.hosts().into_iter().enumerate().filter(|(number, _)| cluster.is_broker_up(*number));
     let kafka = KafkaClient::new("client", &hosts.map(|(_, host)| host).collect::<Vec<_>>());
     let running = async move { client(&kafka).await };
-    cluster.world.block_on(&cluster.client_machine, 60 * SECOND, running).expect("the client timed out")
+    cluster.run_client(60 * SECOND, running).expect("the client timed out")
 }
 
 /// Sends a change, and gives the brokers time to apply it.
@@ -168,8 +167,7 @@ fn upload_interval_and_put_rate_limit_change_the_rate_of_objects_under_load() {
     let tp = ("orders".to_owned(), 0);
     let pause = Duration::from_millis(2)..Duration::from_millis(4);
     let workload = Workload { pause, ..Workload::steady(&tp, "w0", Acks::Leader) };
-    let kafka = KafkaClient::new("w0", &cluster.hosts());
-    cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+    cluster.spawn_producer(&history, workload);
     let objects_per_second = || {
         let before = cluster.metric("sakia_wal_objects_total", "");
         cluster.world.run_for(SECOND);
@@ -207,9 +205,8 @@ fn producer_id_expiration_forgets_an_idle_producer() {
     let cluster = start(&[("producer.id.expiration.check.interval.ms", "200")], &[]);
     let history = History::new();
     let tp = ("orders".to_owned(), 0);
-    let kafka = KafkaClient::new("w0", &cluster.hosts());
     let workload = Workload::steady(&tp, "w0", Acks::All);
-    cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+    cluster.spawn_producer(&history, workload);
     cluster.world.run_for(SECOND);
     cluster.stop_clients(&history);
     let producers = || {

@@ -45,7 +45,7 @@ fn use_topic(cluster: &Cluster, topic: &str, ack: &'static str) {
             sakia_io::sleep(SECOND / 10).await;
         }
     };
-    cluster.world.block_on(&cluster.client_machine, 60 * SECOND, using).expect("the topic should be usable");
+    cluster.run_client(60 * SECOND, using).expect("the topic should be usable");
     cluster.world.run_for(2 * SECOND);
 }
 
@@ -53,7 +53,7 @@ fn delete_topic(cluster: &Cluster, topic: &str) {
     let kafka = KafkaClient::new("churn", &cluster.hosts());
     let topic = topic.to_owned();
     let deleting = async move { kafka.delete_topic(&topic).await };
-    cluster.world.block_on(&cluster.client_machine, 60 * SECOND, deleting).expect("topic deletion timed out");
+    cluster.run_client(60 * SECOND, deleting).expect("topic deletion timed out");
     cluster.world.run_for(2 * SECOND);
 }
 

@@ -22,7 +22,7 @@ const UNCLEAN: &str = "unclean.leader.election.enable";
 fn admin<T: 'static>(cluster: &Cluster, task: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let running = async move { task(&kafka).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, running).expect("the requests timed out")
+    cluster.run_client(TIMEOUT, running).expect("the requests timed out")
 }
 
 /// Appends one record to the topic `orders` and returns its offset.

@@ -41,7 +41,7 @@ fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Rc<KafkaClient>) 
         let _ = kafka.refresh(&[]).await;
         client(kafka).await
     };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, client).expect("the client timed out")
+    cluster.run_client(TIMEOUT, client).expect("the client timed out")
 }
 
 fn pool_bytes(cluster: &Cluster, broker: usize, pool: &str) -> u64 {

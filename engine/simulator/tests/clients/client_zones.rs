@@ -40,7 +40,7 @@ fn java_config() -> ClientConfig {
 fn run<T: 'static>(cluster: &Cluster, client_id: &str, call: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
     let kafka = KafkaClient::with_config(client_id, &cluster.hosts(), java_config());
     let running = async move { call(&kafka).await };
-    cluster.world.block_on(&cluster.client_machine, 60 * SECOND, running).expect("the client timed out")
+    cluster.run_client(60 * SECOND, running).expect("the client timed out")
 }
 
 fn produce(cluster: &Cluster, client_id: &str) {
@@ -95,7 +95,7 @@ fn consumer_without_a_rack_is_redirected_only_if_its_software_recovers_from_a_fo
             let config = ClientConfig { software, ..ClientConfig::default() };
             let kafka = KafkaClient::with_config(client_id, &cluster.hosts(), config);
             let fetching = async move { fetch(&kafka, 1, 0, rack).await };
-            let entry = cluster.world.block_on(&cluster.client_machine, SECOND, fetching).expect("the broker responds");
+            let entry = cluster.run_client(SECOND, fetching).expect("the broker responds");
             let outcome = (entry.preferred_read_replica, has_records(&entry));
             assert_eq!(outcome, (replica, replica == NO_REPLICA), "{client_id}, {software:?}, rack {rack:?}");
         }
@@ -121,7 +121,7 @@ fn changed_ranges_reach_open_connections_and_idle_sessions() {
             }
             fetch(&kafka, 1, 1, "").await.preferred_read_replica
         };
-        assert_eq!(cluster.world.block_on(&cluster.client_machine, 60 * SECOND, changing).ok(), Some(3));
+        assert_eq!(cluster.run_client(60 * SECOND, changing).ok(), Some(3));
         assert_eq!(has_map(), 1);
     }
 }
@@ -183,7 +183,7 @@ fn follower_that_leaves_the_isr_sends_its_consumers_to_the_leader() {
             assert_eq!(fetch(&kafka, 2, 1, rack).await.preferred_read_replica, 1);
             assert!(has_records(&fetch(&kafka, 1, 1, rack).await));
         };
-        cluster.world.block_on(&cluster.client_machine, 60 * SECOND, tailing).expect("the client timed out");
+        cluster.run_client(60 * SECOND, tailing).expect("the client timed out");
         assert!(has_records(&run(&cluster, "no-zone", async |kafka| fetch(kafka, 2, 0, "").await)));
     }
 }

@@ -45,7 +45,7 @@ impl Fixture {
 
     fn run<T: 'static, F: Future<Output = T> + 'static>(&self, client: impl FnOnce(Rc<KafkaClient>) -> F) -> T {
         let client = client(KafkaClient::new("client", &self.cluster.hosts()));
-        self.cluster.world.block_on(&self.cluster.client_machine, SECOND * 60, client).expect("the client timed out")
+        self.cluster.run_client(SECOND * 60, client).expect("the client timed out")
     }
 
     fn reads(&self, topic: &str) -> u64 {

@@ -56,7 +56,7 @@ fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Rc<KafkaClient>) 
         }
         client(kafka).await
     };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, client).expect("the client timed out")
+    cluster.run_client(TIMEOUT, client).expect("the client timed out")
 }
 
 fn wait_for_partitions(cluster: &Cluster, leader: i32, in_sync: usize) {

@@ -64,7 +64,7 @@ fn start(brokers: i32) -> Cluster {
 fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Vec<String>) -> T + 'static) -> T {
     let hosts = cluster.hosts();
     let client = async move { client(hosts).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, client).expect("the client timed out")
+    cluster.run_client(TIMEOUT, client).expect("the client timed out")
 }
 
 /// Sets or removes a quota, and waits until the brokers know it.

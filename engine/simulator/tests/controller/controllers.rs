@@ -14,9 +14,7 @@ use crate::harness::scenario_builder::{MinIsr, ScenarioBuilder};
 
 fn create(cluster: &Cluster, name: &'static str, limit: Duration) {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let created = cluster
-        .world
-        .block_on(&cluster.client_machine, limit, async move { kafka.create_topic(name, 1, 2, &[]).await });
+    let created = cluster.run_client(limit, async move { kafka.create_topic(name, 1, 2, &[]).await });
     created.unwrap_or_else(|stalled| panic!("failed to create topic {name}: {stalled}"));
 }
 
@@ -49,7 +47,7 @@ fn admin_request_during_an_election_succeeds_without_a_retry() {
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, validate_only: false };
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let call = async move { kafka.any_peer().call(&request, 7, Duration::from_secs(10)).await.unwrap() };
-        let response = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(10), call).unwrap();
+        let response = cluster.run_client(Duration::from_secs(10), call).unwrap();
         assert_eq!(response.topics[0].error_code, 0, "{:?}", response.topics[0]);
         cluster.start_controller(active);
     }

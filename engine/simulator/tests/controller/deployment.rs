@@ -63,11 +63,7 @@ fn call<R: Request + 'static>(cluster: &Cluster, host: &str, port: u16, request:
     let calling = async move {
         PeerClient::new(address, TaskPriority::Foreground).call(&request, version, REQUEST_TIMEOUT).await
     };
-    cluster
-        .world
-        .block_on(&cluster.client_machine, MINUTE, calling)
-        .expect("the request timed out")
-        .expect("the broker should respond")
+    cluster.run_client(MINUTE, calling).expect("the request timed out").expect("the broker should respond")
 }
 
 /// Starts all nodes, and creates a topic with a replica on each of them.
@@ -77,7 +73,7 @@ fn start_with_topic(cluster: &mut Cluster, partitions: i32) -> Vec<TopicPartitio
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let replicas = cluster.brokers.len().try_into().expect("few nodes");
     let creating = async move { kafka.create_topic("orders", partitions, replicas, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let partitions: Vec<_> = (0..partitions).map(|index| ("orders".to_owned(), index)).collect();
     checks::wait_full_isr(cluster, &partitions);
     partitions

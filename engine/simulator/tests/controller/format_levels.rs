@@ -27,7 +27,7 @@ fn call<R: Request + 'static>(cluster: &Cluster, request: R, version: i16) -> R:
         sleep(Duration::from_millis(100)).await;
         response
     };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, call).unwrap()
+    cluster.run_client(TIMEOUT, call).unwrap()
 }
 
 fn set_level(cluster: &Cluster, max_version_level: i16, upgrade_type: i8, validate_only: bool) -> ErrorCode {

@@ -31,7 +31,7 @@ fn start(cluster: &mut Cluster) -> usize {
     cluster.world.run_for(6 * SECOND);
     let kafka = KafkaClient::new("client", &cluster.hosts());
     let counting = async move { kafka.refresh(&[]).await.map_or(0, |()| kafka.brokers_known()) };
-    cluster.world.block_on(&cluster.client_machine, 2 * SECOND, counting).unwrap_or(0)
+    cluster.run_client(2 * SECOND, counting).unwrap_or(0)
 }
 
 /// Asserts that no broker serves, and that every one of them names the restore in a message with `reason`.

@@ -12,7 +12,6 @@ use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_store::label::modified_ms;
 
 use crate::checkers::checks;
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, is_label};
 use crate::harness::trace;
 use crate::tests::log::recovery::{
@@ -30,9 +29,7 @@ fn started(seed: u64) -> Cluster {
 }
 
 fn create(cluster: &Cluster, topic: &'static str, ack: &'static str) {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic(topic, 1, 2, &[("remote.wal.ack", ack)]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic(topic, 1, 2, &[("remote.wal.ack", ack)]);
     checks::wait_full_isr(cluster, &[(topic.to_owned(), 0)]);
 }
 
@@ -78,12 +75,10 @@ fn label_from_before_controller_restore_is_renewed_while_it_is_needed() {
         let store = cluster.bucket_readers().remove(0);
         let space = KeySpace::new("wal", &first);
         let age = async move { wall_clock_ms() - modified_ms(&*store, &space).await.unwrap().unwrap() };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, age).expect("the bucket is available") < 60_000
+        cluster.run_client(MINUTE, age).expect("the bucket is available") < 60_000
     };
     assert!(is_renewed(&mut cluster), "the ledger topic still has a WAL epoch in this incarnation");
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let deleting = async move { kafka.delete_topic("ledger").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+    cluster.delete_topic("ledger");
     assert!(is_renewed(&mut cluster), "the brokers still record that the controller lost metadata");
     for number in 0..cluster.brokers.len() {
         cluster.crash_broker(number, sakia_io::sim::Crash::Kill);
@@ -104,7 +99,7 @@ fn objects_of_another_cluster_are_kept_and_reported_once() {
     let keys = [other.wal_object(stream, SEQUENCED_BASE), other.wal_object(stream, 0), other.label()];
     let bucket = cluster.bucket.clone();
     let writing = async move { keys.iter().for_each(|key| bucket.overwrite(key, Bytes::from_static(b"000"))) };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("task should complete immediately");
+    cluster.run_client(MINUTE, writing).expect("task should complete immediately");
     cluster.bucket.age(HOUR * 24 * 365);
     cluster.stop_broker(0);
     let messages = trace::capture_warnings(|| {

@@ -67,9 +67,7 @@ fn rebalance_survives_a_coordinator_failover_and_follows_topics() {
         let owners = Owners::default();
         let history = History::new();
         let create = |cluster: &Cluster, topic: &'static str| {
-            let admin = KafkaClient::new("admin", &cluster.hosts());
-            let creating = async move { admin.create_topic(topic, 6, 2, &[]).await };
-            cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+            cluster.create_topic(topic, 6, 2, &[]);
         };
         let start = |cluster: &Cluster, member_id| {
             let kafka = KafkaClient::new(member_id, &cluster.hosts());
@@ -95,9 +93,7 @@ fn rebalance_survives_a_coordinator_failover_and_follows_topics() {
 
         create(&cluster, "orders-eu");
         wait_for(&cluster, &[4, 4, 4]);
-        let admin = KafkaClient::new("admin", &cluster.hosts());
-        let deleting = async move { admin.delete_topic("orders").await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+        cluster.delete_topic("orders");
         wait_for(&cluster, &[2, 2, 2]);
     }
 }

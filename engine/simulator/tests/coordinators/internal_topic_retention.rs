@@ -37,7 +37,7 @@ fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], top
             sleep(SECOND).await;
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, committing).expect("offsets are committed");
+    cluster.run_client(MINUTE, committing).expect("offsets are committed");
     cluster.stop_broker(0);
     cluster.stop_broker(1);
     cluster.start_missing();
@@ -50,7 +50,7 @@ fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], top
             }
         }
     };
-    let offset = cluster.world.block_on(&cluster.client_machine, MINUTE, fetching).expect("the coordinator loads");
+    let offset = cluster.run_client(MINUTE, fetching).expect("the coordinator loads");
     assert_eq!(offset, 42, "broker configs {broker_configs:?}, topic configs {topic_configs:?}");
 }
 
@@ -76,7 +76,7 @@ fn remote_log_metadata_ignores_broker_retention_defaults() {
         let configs = [("remote.storage.enable", "true"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
         kafka.create_topic("cold", 1, 2, &configs).await;
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let fixture = Fixture { cluster, history: History::new(), tp: ("cold".to_owned(), 0) };
     fixture.write(&fixture.tp);
     fixture.cluster.world.run_for(10 * SECOND);

@@ -65,7 +65,7 @@ impl Fixture {
 
     fn run<T: 'static, F: Future<Output = T> + 'static>(&self, client: impl FnOnce(Rc<KafkaClient>) -> F) -> T {
         let running = client(KafkaClient::new("client", &self.live_hosts()));
-        self.cluster.world.block_on(&self.cluster.client_machine, 3 * MINUTE, running).expect("the client timed out")
+        self.cluster.run_client(3 * MINUTE, running).expect("the client timed out")
     }
 
     /// Interleaves short and long transactions of both versions, and aborts every second one. The last transaction

@@ -16,7 +16,6 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::tests::wal::wal_metadata::{CREATED, latest_entries};
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,7 +29,7 @@ fn three_brokers(seed: u64, configs: &[(&'static str, &str)]) -> Cluster {
 }
 
 fn run<T: 'static>(cluster: &Cluster, client: impl Future<Output = T> + 'static) -> T {
-    cluster.world.block_on(&cluster.client_machine, MINUTE, client).expect("the client timed out")
+    cluster.run_client(MINUTE, client).expect("the client timed out")
 }
 
 /// Creates a topic with one partition, and starts a producer that writes to it with `acks=all`.
@@ -46,9 +45,8 @@ fn start_topic(
     run(cluster, async move { admin.create_topic(name, 1, replicas, &configs).await });
     let tp = (name.to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
-    let kafka = KafkaClient::new(name, &cluster.hosts());
     let workload = Workload::steady(&tp, name, Acks::All);
-    cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+    cluster.spawn_producer(history, workload);
     tp
 }
 

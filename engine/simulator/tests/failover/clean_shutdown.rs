@@ -20,9 +20,7 @@ const PARTITIONS: i32 = 100;
 fn shutdown_with_many_logs_on_a_slow_disk_is_clean_and_survives_a_power_loss() {
     let configs = vec![("log.remote.wal.storage.enable", "false".to_owned())];
     let mut cluster = Cluster::started(1, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic(TOPIC, PARTITIONS, 1, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic(TOPIC, PARTITIONS, 1, &[]);
     let partitions: Vec<_> = (0..PARTITIONS).map(|index| (TOPIC.to_owned(), index)).collect();
 
     for round in 0..3 {
@@ -37,7 +35,7 @@ fn shutdown_with_many_logs_on_a_slow_disk_is_clean_and_survives_a_power_loss() {
                 assert_eq!(kafka.produce(view.leader.unwrap(), batch).await.unwrap().error_code, 0);
             }
         };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, producing).expect("producer timed out");
+        cluster.run_client(MINUTE, producing).expect("producer timed out");
 
         let disk = cluster.brokers[0].machine.disk();
         let started = cluster.world.now();

@@ -44,9 +44,7 @@ fn planned_transfer_loses_no_acks_1_records() {
 fn after_a_restart(interval: &str) -> (Cluster, Vec<TopicPartition>) {
     let configs = vec![("leader.imbalance.check.interval.seconds", interval.to_owned())];
     let mut cluster = Cluster::started(7, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 6, 2, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 6, 2, &[]);
     let partitions: Vec<TopicPartition> = (0..6).map(|partition| ("orders".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     cluster.stop_broker(0);
@@ -83,8 +81,7 @@ fn preferred_leader_election_reports_moved_partitions() {
     for expected in [3, 0] {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let electing = async move { kafka.elect_preferred().await };
-        let results =
-            cluster.world.block_on(&cluster.client_machine, MINUTE, electing).expect("request should complete");
+        let results = cluster.run_client(MINUTE, electing).expect("request should complete");
         let results = results.expect("request should succeed");
         assert_eq!(results.len(), expected, "partitions that already have their preferred leader should be omitted");
         assert!(results.iter().all(|result| result.error_code == ErrorCode::None.code()), "{results:?}");

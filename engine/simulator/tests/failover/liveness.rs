@@ -56,7 +56,7 @@ impl Fixture {
     fn with_spec(seed: u64, spec: &ClusterSpec) -> Self {
         let cluster = Cluster::started(seed, spec);
         let hosts = cluster.hosts();
-        let created = cluster.world.block_on(&cluster.client_machine, TIMEOUT, async move {
+        let created = cluster.run_client(TIMEOUT, async move {
             let kafka = KafkaClient::new("admin", &hosts);
             kafka.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]).await;
         });
@@ -321,7 +321,7 @@ fn record_after_two_idle_minutes_commits_without_delay() {
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"early")]);
         kafka.send(&topic, &records).await
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, TIMEOUT, writing).expect("the write timed out");
+    fixture.cluster.run_client(TIMEOUT, writing).expect("the write timed out");
     // Opening a new connection would exceed the latency bound below.
     fixture.cluster.bucket.change_faults(|faults| faults.connect_latency = Duration::from_millis(100));
     // Skip the label requests at broker startup.
@@ -334,7 +334,7 @@ fn record_after_two_idle_minutes_commits_without_delay() {
     assert!((56..=62).contains(&idle.attempts(Verb::Get)), "each broker should keep one connection alive: {idle:?}");
     let hosts = fixture.cluster.hosts();
     let tp = fixture.partitions[0].clone();
-    let elapsed = fixture.cluster.world.block_on(&fixture.cluster.client_machine, TIMEOUT, async move {
+    let elapsed = fixture.cluster.run_client(TIMEOUT, async move {
         let kafka = KafkaClient::new("late", &hosts);
         let (id, view) = kafka.partition(&tp.0, 0).await.expect("metadata should be available");
         let leader = view.leader.expect("partition should have a leader");
@@ -616,16 +616,12 @@ fn unresponsive_bucket_does_not_block_producers() {
 fn wal_objects_expire_and_logs_keep_their_records() {
     let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let mut cluster = Cluster::started(41, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("aging", 1, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    cluster.create_topic("aging", 1, 2, &[("min.insync.replicas", "2")]);
     let tp: TopicPartition = ("aging".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);
-    let running =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_for(SECOND);
     let early = cluster.objects();
     assert!(early.len() > 10, "{} objects", early.len());
@@ -665,9 +661,7 @@ fn clock_jumps_do_not_affect_object_expiry() {
 fn objects_of_dead_broker_are_deleted_by_another() {
     let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let mut cluster = Cluster::started(43, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("left", 2, 2, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    cluster.create_topic("left", 2, 2, &[]);
     let partitions: Vec<TopicPartition> = (0..2).map(|partition| ("left".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     let history = History::new();

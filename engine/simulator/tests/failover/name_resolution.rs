@@ -9,7 +9,7 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::faults::name_resolution::FIRST_SERVER_DOWN;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
-use crate::workloads::producer::{self, Workload};
+use crate::workloads::producer::Workload;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -28,7 +28,7 @@ fn start(service: NameService) -> (Cluster, TopicPartition) {
         }
         kafka.create_assigned_topic("names", vec![vec![1, 2, 3]], &[("min.insync.replicas", "2")]).await;
     };
-    cluster.world.block_on(&cluster.client_machine, 15 * SECOND, creating).expect("the cluster should start");
+    cluster.run_client(15 * SECOND, creating).expect("the cluster should start");
     cluster.world.run_for(6 * SECOND);
     let tp = ("names".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
@@ -42,8 +42,7 @@ fn assert_prompt_failover(cluster: &mut Cluster, tp: &TopicPartition) {
     cluster.crash_broker(leader, Crash::Kill);
     let history = History::new();
     let workload = Workload { records_max: 1, ..Workload::steady(tp, "writer", Acks::All) };
-    let kafka = KafkaClient::new("writer", &cluster.hosts());
-    cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+    cluster.spawn_producer(&history, workload);
     let is_written = cluster.poll_until(FAILOVER_BOUND, || history.running.get() == 0);
     assert!(is_written, "acks=all writes did not resume");
     assert_eq!(history.with(tp, |partition| partition.acknowledged), 1);

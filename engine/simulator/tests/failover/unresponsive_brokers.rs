@@ -17,7 +17,7 @@ use crate::harness::trace;
 use crate::tests::controller::deployment;
 use crate::tests::seeds::sample_cases;
 use crate::tests::wal::impaired_leaders::SECOND;
-use crate::workloads::producer::{self, Workload};
+use crate::workloads::producer::Workload;
 
 /// Three brokers, each of which leads a partition with a light load.
 struct Fixture {
@@ -37,13 +37,12 @@ impl Fixture {
         let replicas = vec![vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]];
         let configs = [("min.insync.replicas", "2"), ("remote.wal.ack", ack)];
         let creating = async move { kafka.create_assigned_topic(TOPIC, replicas, &configs).await };
-        cluster.world.block_on(&cluster.client_machine, 60 * SECOND, creating).expect("topic creation timed out");
+        cluster.run_client(60 * SECOND, creating).expect("topic creation timed out");
         let history = History::new();
         // The last partition is idle, so that all its replicas have every record throughout.
         for tp in &partitions()[..2] {
             let workload = Workload { pause: SECOND / 10..SECOND / 5, ..Workload::steady(tp, "writer", Acks::All) };
-            let kafka = KafkaClient::new("writer", &cluster.hosts());
-            cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+            cluster.spawn_producer(&history, workload);
         }
         cluster.world.run_for(2 * SECOND);
         Self { cluster, history }

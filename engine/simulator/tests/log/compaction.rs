@@ -13,7 +13,7 @@ use crate::checkers::checks::{read_replica_log, wait_full_isr};
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
-use crate::tests::admin::dynamic_config::set_default;
+use crate::tests::admin::dynamic_config::{run, set_default};
 
 const TOPIC: &str = "table";
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
@@ -26,14 +26,6 @@ fn start_cluster(spec: ClusterSpec, configs: &[(&'static str, &str)]) -> Cluster
     let configs = [("log.cleaner.backoff.ms", "100")].iter().chain(configs);
     let configs = configs.map(|(name, value)| (*name, (*value).to_owned())).chain(spec.configs).collect();
     Cluster::started(1, &ClusterSpec { configs, ..spec })
-}
-
-/// Runs a client until it returns.
-fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
-    let hosts = cluster.hosts().into_iter().enumerate().filter(|(number, _)| cluster.is_broker_up(*number));
-    let kafka = KafkaClient::new("client", &hosts.map(|(_, host)| host).collect::<Vec<_>>());
-    let running = async move { client(&kafka).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, running).expect("the client timed out")
 }
 
 fn segment_bytes(node: &Node, tp: &TopicPartition) -> usize {
@@ -264,7 +256,7 @@ fn read_replica_that_has_missed_a_tombstone_discards_its_log() {
             builder.push(NewRecord { timestamp_ms: wall_clock_ms(), key: Some(b"once-0"), value: None, headers: &[] });
             KafkaClient::new("client", &hosts).send(TOPIC, &Bytes::copy_from_slice(builder.build().bytes())).await
         };
-        let tombstone = table.cluster.world.block_on(&table.cluster.client_machine, MINUTE, deleting).unwrap();
+        let tombstone = table.cluster.run_client(MINUTE, deleting).unwrap();
         table.cluster.world.run_for(3 * SECOND);
         table.write(20);
         table.cluster.world.run_for(3 * SECOND);

@@ -15,7 +15,6 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::{FetchParams, IsolationLevel, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -34,9 +33,7 @@ fn start_from_spec(
 ) -> (Cluster, TopicPartition) {
     spec.configs.extend(TRANSACTION_CONFIGS.map(|(name, value)| (name, value.to_owned())));
     let cluster = Cluster::started(seed, &spec);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, 2, configs).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 2, configs);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     write(&cluster, &tp, "w0");
@@ -47,23 +44,13 @@ fn start_from_spec(
 fn write(cluster: &Cluster, tp: &TopicPartition, writer: &str) {
     let history = History::new();
     let writing = Workload { records_max: RECORDS, records: 4..5, ..Workload::steady(tp, writer, Acks::All) };
-    let running =
-        producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
 }
 
 /// Restarts a broker with an empty log directory.
 fn lose_disk(cluster: &mut Cluster, broker: usize) {
-    cluster.crash_broker(broker, Crash::PowerLoss);
-    let machine = &cluster.brokers[broker].machine;
-    machine.power_on();
-    let emptying = async move { fs::remove_dir_all(LOG_DIR.as_ref()).await };
-    cluster
-        .world
-        .block_on(machine, MINUTE, emptying)
-        .expect("disk operation timed out")
-        .expect("disk operation should succeed");
+    cluster.lose_disk(broker);
     cluster.start_broker(broker);
 }
 
@@ -81,7 +68,7 @@ fn delete(cluster: &Cluster, tp: &TopicPartition, before: i64) -> (ErrorCode, i6
             }
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("partition should have a leader")
+    cluster.run_client(MINUTE, deleting).expect("partition should have a leader")
 }
 
 /// Returns the leader's log start offset, and the error codes of fetches just below it and at it.
@@ -112,7 +99,7 @@ fn start(cluster: &Cluster, tp: &TopicPartition) -> (i64, [ErrorCode; 2]) {
             return (start, codes);
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, reading).expect("partition should have a leader")
+    cluster.run_client(MINUTE, reading).expect("partition should have a leader")
 }
 
 /// Returns the log start offset from a broker's checkpoint file.
@@ -172,9 +159,7 @@ fn log_start_offset_inside_batch_survives_replication_and_recovery() {
         lose_disk(&mut cluster, follower);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         assert_eq!(start(&cluster, &tp).0, 150, "seed {seed}");
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let altering = async move { kafka.alter_topic("orders", "remote.wal.ack", "object").await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, altering).expect("config change timed out");
+        cluster.alter_topic("orders", "remote.wal.ack", "object");
         write(&cluster, &tp, "w1");
         cluster.world.run_for(Duration::from_secs(2));
         assert_eq!(delete(&cluster, &tp, 333), (ErrorCode::None, 333), "seed {seed}");
@@ -256,9 +241,7 @@ fn follower_that_resets_its_log_does_not_wait_for_the_records_that_it_dropped() 
         spec.configs.push(("remote.wal.fallback.after.ms", "25000".to_owned()));
         let (mut cluster, tp) = start_from_spec(12, spec, DIRECT);
         // The partitions of this topic keep the follower's fetch session open.
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move { kafka.create_topic("idle", 2, 2, DIRECT).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("idle", 2, 2, DIRECT);
         let follower = 1 - checks::leader_of(&cluster, &tp);
         cluster.crash_broker(follower, Crash::Kill);
         write(&cluster, &tp, "w1");
@@ -281,7 +264,7 @@ fn follower_that_skips_a_deleted_marker_does_not_keep_the_transaction_open() {
         let mut client = TxnClient::init(kafka, "app", TransactionVersion::V2, MINUTE / 4).await?;
         client.send(&partition, &["value".into()]).await
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, opening).expect("the transaction timed out").unwrap();
+    cluster.run_client(MINUTE, opening).expect("the transaction timed out").unwrap();
     let follower = 1 - checks::leader_of(&cluster, &tp);
     cluster.crash_broker(follower, Crash::Kill);
     // The coordinator aborts the transaction.
@@ -296,6 +279,6 @@ fn follower_that_skips_a_deleted_marker_does_not_keep_the_transaction_open() {
     assert_eq!(start(&cluster, &tp).0, end - 10);
     let kafka = KafkaClient::new("reading", &cluster.hosts()[follower..=follower]);
     let reading = async move { kafka.offset_with_isolation("orders", 0, LATEST, IsolationLevel::ReadCommitted).await };
-    let last_stable = cluster.world.block_on(&cluster.client_machine, MINUTE, reading).expect("request timed out");
+    let last_stable = cluster.run_client(MINUTE, reading).expect("request timed out");
     assert_eq!(last_stable.ok(), Some(end));
 }

@@ -20,15 +20,12 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, key_space};
 use crate::tests::object_ack::missing_objects::elect_unclean;
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn create(cluster: &Cluster, topic: &'static str, min_insync: &'static str) -> TopicPartition {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic(topic, 1, 2, &[("min.insync.replicas", min_insync)]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic(topic, 1, 2, &[("min.insync.replicas", min_insync)]);
     let tp = (topic.to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
     tp
@@ -36,9 +33,7 @@ fn create(cluster: &Cluster, topic: &'static str, min_insync: &'static str) -> T
 
 fn write(cluster: &Cluster, history: &Rc<History>, tp: &TopicPartition, writer: &str) {
     let writing = Workload::steady(tp, writer, Acks::All);
-    let running =
-        producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(history, running);
+    cluster.spawn_producer(history, writing);
 }
 
 /// Modifies a file in the log directory of a broker that is down. Before a segment is modified, the journal is
@@ -111,9 +106,7 @@ fn killed_broker_with_corrupt_log_does_not_become_leader() {
 #[test]
 fn only_replica_serves_what_remains_on_its_disk() {
     let mut cluster = Cluster::started(9, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, 1, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 1, &[]);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
@@ -141,9 +134,7 @@ fn checkpoint_files_drop_offsets_of_deleted_topic_when_name_is_reused() {
     write(&cluster, &history, &tp, "w0");
     cluster.world.run_for(Duration::from_secs(4));
     cluster.stop_clients(&history);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let deleting = async move { kafka.delete_topic("orders").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+    cluster.delete_topic("orders");
     create(&cluster, "orders", "1");
     let history = History::new();
     write(&cluster, &history, &tp, "w1");
@@ -237,7 +228,7 @@ fn last_leader_restores_lost_records_from_large_slow_bucket() {
             bucket.overwrite(&space.wal_object(stream, number), Bytes::from_static(b"an older object"));
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, filling).expect("task should complete immediately");
+    cluster.run_client(MINUTE, filling).expect("task should complete immediately");
     cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::from_millis(1500));
     cluster.start_broker(leader);
     let found = || checks::read_replica_log(&cluster.brokers[leader], &tp).map_or(0, |replica| replica.bytes.len());
@@ -286,7 +277,7 @@ fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
             }
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, committing).expect("offset commits timed out");
+    cluster.run_client(MINUTE, committing).expect("offset commits timed out");
     // After a clean shutdown, startup validates only the end of a log.
     cluster.stop_broker(0);
     let disk = cluster.brokers[0].machine.disk();
@@ -309,7 +300,7 @@ fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
         }
         contents
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, request).expect("the coordinator should finish loading")
+    cluster.run_client(MINUTE, request).expect("the coordinator should finish loading")
 }
 
 #[test]

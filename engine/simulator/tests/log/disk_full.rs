@@ -44,8 +44,7 @@ impl Fixture {
             kafka.create_topic("orders", 1, 2, &[("internal.segment.bytes", "262144")]).await
         });
         let workload = Workload { value_bytes: 3000..5000, ..Workload::steady(&tp, "writer", Acks::All) };
-        let kafka = KafkaClient::new("writer", &cluster.hosts());
-        cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+        cluster.spawn_producer(&history, workload);
         cluster.world.run_for(SECOND / 2);
         let leader = checks::leader_of(&cluster, &tp);
         Self { cluster, history, tp, leader }
@@ -78,7 +77,7 @@ impl Fixture {
 fn admin<T: 'static>(cluster: &Cluster, request: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let requesting = async move { request(kafka).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, requesting).expect("request timed out")
+    cluster.run_client(MINUTE, requesting).expect("request timed out")
 }
 
 #[test]

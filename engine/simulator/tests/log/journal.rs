@@ -38,7 +38,7 @@ fn start_cluster_with_shards(seed: u64, shards: usize) -> (Cluster, TopicPartiti
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let topic_configs = [("min.insync.replicas", "2"), ("remote.wal.storage.enable", "false")];
     let creating = async move { kafka.create_topic(TOPIC, 1, 2, &topic_configs).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let tp = (TOPIC.to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     (cluster, tp)
@@ -54,7 +54,7 @@ fn produce(cluster: &Cluster, history: &Rc<History>, tp: &TopicPartition, writer
     };
     let kafka = KafkaClient::new(writer, &cluster.hosts());
     let producing = producer::run(kafka, history.clone(), workload, cluster.world.random());
-    cluster.world.block_on(&cluster.client_machine, MINUTE, producing).expect("producer timed out");
+    cluster.run_client(MINUTE, producing).expect("producer timed out");
 }
 
 /// Produces ten batches with acks=1 to a leader that cannot replicate them. They are not recorded in the history, so
@@ -73,7 +73,7 @@ fn produce_divergent_tail(cluster: &Cluster, leader: usize) {
             assert_eq!(ErrorCode::from_wire(response.error_code), ErrorCode::None);
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, producing).expect("producer timed out");
+    cluster.run_client(MINUTE, producing).expect("producer timed out");
 }
 
 fn kill_brokers(cluster: &mut Cluster) {

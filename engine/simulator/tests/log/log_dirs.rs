@@ -45,9 +45,7 @@ fn create(
     replicas: i16,
     configs: &'static [(&str, &str)],
 ) -> Vec<TopicPartition> {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic(topic, PARTITIONS, replicas, configs).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic(topic, PARTITIONS, replicas, configs);
     cluster.world.run_for(SECOND / 4);
     (0..PARTITIONS).map(|partition| (topic.to_owned(), partition)).collect()
 }
@@ -58,8 +56,7 @@ fn produce(cluster: &Cluster, partitions: &[TopicPartition]) -> Rc<History> {
     for tp in partitions {
         let writer = format!("w{}", tp.1);
         let workload = Workload { pause: SECOND / 50..SECOND / 10, ..Workload::steady(tp, &writer, Acks::All) };
-        let kafka = KafkaClient::new(&writer, &cluster.hosts());
-        cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+        cluster.spawn_producer(&history, workload);
     }
     cluster.world.run_for(SECOND);
     history
@@ -77,7 +74,7 @@ fn view(cluster: &Cluster, broker: usize, (topic, partition): &TopicPartition) -
     let topic = topic.clone();
     let partition = usize::try_from(*partition).expect("index is not negative");
     let asking = async move { kafka.partition(&topic, partition).await };
-    let result = cluster.world.block_on(&cluster.client_machine, MINUTE, asking).expect("request timed out");
+    let result = cluster.run_client(MINUTE, asking).expect("request timed out");
     result.expect("metadata should be available").1
 }
 
@@ -98,7 +95,7 @@ pub fn produce_error(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> E
         kafka.refresh(&[]).await.expect("metadata should be available");
         kafka.peer(id).expect("the broker is listed").call(&request, 9, MINUTE).await
     };
-    let response = cluster.world.block_on(&cluster.client_machine, MINUTE, sending).expect("request timed out");
+    let response = cluster.run_client(MINUTE, sending).expect("request timed out");
     ErrorCode::from_wire(response.expect("the broker should respond").responses[0].partition_responses[0].error_code)
 }
 
@@ -111,7 +108,7 @@ fn describe_log_dirs(cluster: &Cluster, broker: usize) -> Vec<(String, ErrorCode
         let request = DescribeLogDirsRequest { topics: None };
         kafka.peer(id).expect("the broker is listed").call(&request, 4, MINUTE).await
     };
-    let response = cluster.world.block_on(&cluster.client_machine, MINUTE, describing).expect("request timed out");
+    let response = cluster.run_client(MINUTE, describing).expect("request timed out");
     let results = response.expect("the broker should respond").results.into_iter().map(|result| {
         if result.error_code == ErrorCode::None.code() {
             assert!((1..result.total_bytes).contains(&result.usable_bytes), "{result:?}");

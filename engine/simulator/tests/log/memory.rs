@@ -25,7 +25,7 @@ fn idle_log_tails_are_evicted_on_leader_and_follower() {
     let hosts = cluster.hosts();
     let admin = KafkaClient::new("admin", &hosts);
     let creating = async move { admin.create_topic("wide", PARTITIONS, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    cluster.run_client(TIMEOUT, creating).expect("topic creation timed out");
     let partitions: Vec<TopicPartition> = (0..PARTITIONS).map(|partition| ("wide".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     let kafka = KafkaClient::new("writer", &hosts);
@@ -43,7 +43,7 @@ fn idle_log_tails_are_evicted_on_leader_and_follower() {
         }
     };
     let started_at = cluster.world.now();
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, writing).expect("all records should be acknowledged");
+    cluster.run_client(TIMEOUT, writing).expect("all records should be acknowledged");
     let elapsed = cluster.world.now() - started_at;
     assert!(elapsed < Duration::from_secs(30), "writes were blocked on memory and took {elapsed:?}");
 }
@@ -59,7 +59,7 @@ fn follower_with_more_shards_replicates_batches_above_its_share_of_memory() {
         admin.create_topic("large", 1, 2, &configs).await;
         admin.partition("large", 0).await.expect("metadata should be available").1.leader
     };
-    let leader = cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    let leader = cluster.run_client(TIMEOUT, creating).expect("topic creation timed out");
     let follower = cluster.brokers.iter().position(|broker| Some(broker.id) != leader).expect("there are two brokers");
     cluster.stop_broker(follower);
     // Each shard has less than 2 MiB, which is what a batch of more than 1 MiB occupies.
@@ -71,6 +71,6 @@ fn follower_with_more_shards_replicates_batches_above_its_share_of_memory() {
         let records = encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![7; 1_100_000])]);
         [kafka.send("large", &records).await, kafka.send("large", &records).await]
     };
-    let offsets = cluster.world.block_on(&cluster.client_machine, TIMEOUT, writing);
+    let offsets = cluster.run_client(TIMEOUT, writing);
     assert_eq!(offsets.expect("both batches should be acknowledged"), [0, 1]);
 }

@@ -42,7 +42,7 @@ fn remote_segments_without_timestamps_are_skipped_by_lookups_and_expire_on_time(
         }
         (now_ms, offsets[1])
     };
-    let written = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, writing);
+    let written = cluster.run_client(RECOVERY_TIMEOUT, writing);
     let (timestamp_ms, offset) = written.expect("the partition should have a leader");
     let end = fixture.offset(LATEST);
     cluster.world.run_for(Duration::from_secs(10));

@@ -62,7 +62,7 @@ fn foreign_object_in_stream_triggers_reregistration() {
                 }
             }
         };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, intruding).expect("task should complete immediately");
+        cluster.run_client(MINUTE, intruding).expect("task should complete immediately");
         cluster.corrupted.extend(numbers.clone().map(|next| object_key(&stream, next)));
         let intruders = foreign_objects(&cluster, &stream, numbers.clone());
         let reported = trace::capture_warnings(|| cluster.world.run_for(Duration::from_secs(3)));
@@ -88,7 +88,7 @@ fn foreign_object_in_stream_triggers_reregistration() {
             "seed {seed}: foreign objects must not be overwritten"
         );
         let reading = wal_metadata::latest_entries(KafkaClient::new("reader", &hosts), wal_metadata::CREATED);
-        let reported = cluster.world.block_on(&cluster.client_machine, MINUTE, reading).expect("read timed out");
+        let reported = cluster.run_client(MINUTE, reading).expect("read timed out");
         let epoch = stream.rsplit('/').next().and_then(|epoch| epoch.parse().ok()).expect("a broker epoch");
         let is_published = |number: &u64| reported.contains_key(&(epoch, *number));
         assert!(
@@ -110,17 +110,13 @@ fn foreign_object_in_stream_triggers_reregistration() {
 #[test]
 fn unreadable_object_triggers_fallback_only_for_its_partitions() {
     let mut cluster = Cluster::started(9, &ClusterSpec::default());
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 12, 2, &[("min.insync.replicas", "1")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 12, 2, &[("min.insync.replicas", "1")]);
     let tp = ("orders".to_owned(), 0);
     let partitions: Vec<_> = (0..12).map(|partition| ("orders".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);
-    let running =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_for(Duration::from_secs(1));
     let leader = checks::leader_of(&cluster, &tp);
     let (stream, sequence) = cluster.last_object(leader).expect("broker should have uploaded a WAL object");
@@ -149,9 +145,7 @@ fn create(cluster: &Cluster, topic: &'static str) {
 }
 
 fn create_on(cluster: &Cluster, topic: &'static str, replicas: i16) {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic(topic, 1, replicas, &[("min.insync.replicas", "1")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic(topic, 1, replicas, &[("min.insync.replicas", "1")]);
 }
 
 fn restart(cluster: &mut Cluster, number: usize) {
@@ -167,9 +161,7 @@ fn failed_log_close_prevents_clean_shutdown_marker() {
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);
-    let running =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_for(Duration::from_secs(1));
     // The next sync of this log is the one during shutdown.
     cluster.brokers[1].machine.disk().fail_syncs(DiskFault::next().on("orders-0/00000000000000000000.log"));
@@ -190,9 +182,7 @@ fn directory_of_topic_deleted_while_down_becomes_stray_and_expires() {
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0), kept.clone()]);
     assert_eq!(list_log_dir(&cluster, 1, "orders"), ["orders-0"]);
     cluster.crash_broker(1, Crash::Kill);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let deleting = async move { kafka.delete_topic("orders").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+    cluster.delete_topic("orders");
     cluster.start_broker(1);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&kept));
     assert_eq!(list_log_dir(&cluster, 1, "orders").len(), 1);
@@ -240,9 +230,7 @@ fn broker_starts_although_its_disk_is_too_full_to_rename_a_stray_directory() {
     let kept = ("kept".to_owned(), 0);
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0), kept.clone()]);
     cluster.crash_broker(1, Crash::Kill);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let deleting = async move { kafka.delete_topic("orders").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+    cluster.delete_topic("orders");
     // Error 28 is `ENOSPC`.
     cluster.brokers[1].machine.disk().fail_writes(DiskFault::all().on("-stray").with(28));
     cluster.start_broker(1);
@@ -339,9 +327,7 @@ pub fn write_some(cluster: &Cluster, topic: &str) {
     let history = History::new();
     let tp = (topic.to_owned(), 0);
     let writing = Workload::steady(&tp, "some", Acks::All);
-    let running =
-        producer::run(KafkaClient::new("some", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_for(Duration::from_secs(1));
     cluster.stop_clients(&history);
 }

@@ -65,9 +65,7 @@ fn writes_resume_as_promptly_after_many_seals_as_after_one() {
 fn partitions_whose_logs_open_slowly_share_their_recovery_scans() {
     const PARTITIONS: i32 = 160;
     let mut cluster = Cluster::started(1, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
-    let admin = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { admin.create_topic("orders", PARTITIONS, 1, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.client_machine, 60 * SECOND, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", PARTITIONS, 1, &[("remote.wal.ack", "object")]);
     let partitions: Vec<_> = (0..PARTITIONS).map(|index| ("orders".to_owned(), index)).collect();
     checks::high_watermarks(&cluster, &partitions);
 
@@ -99,6 +97,6 @@ fn metadata_lists_a_broker_even_while_the_whole_cluster_restarts() {
             }
         }
     };
-    let response = cluster.world.block_on(&cluster.client_machine, 60 * SECOND, first_response);
+    let response = cluster.run_client(60 * SECOND, first_response);
     assert!(!response.expect("no broker has responded").brokers.is_empty());
 }

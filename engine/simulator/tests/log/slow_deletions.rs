@@ -46,7 +46,7 @@ async fn write(kafka: &KafkaClient) -> Duration {
 fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
     let kafka = KafkaClient::new("client", &cluster.hosts());
     let running = async move { client(kafka).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, running).expect("the client should finish")
+    cluster.run_client(MINUTE, running).expect("the client should finish")
 }
 
 /// Starts a cluster with [`SEGMENTS`] segments on each broker, each of which takes an hour to delete.

@@ -13,7 +13,7 @@ use crate::faults::volumes::{mount, on_disk, unmount};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
-use crate::workloads::producer::{self, Workload};
+use crate::workloads::producer::Workload;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -23,7 +23,7 @@ const VOLUMES: [&str; 3] = ["/one", "/two", "/three"];
 pub fn accept_loss(cluster: &Cluster, tp: &TopicPartition) {
     let kafka = KafkaClient::new("operator", &cluster.hosts());
     let tp = tp.clone();
-    let elected = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+    let elected = cluster.run_client(RECOVERY_TIMEOUT, async move {
         while !matches!(kafka.elect_uncleanly(&tp).await, Ok(ErrorCode::None | ErrorCode::ElectionNotNeeded)) {
             sleep(SECOND / 10).await;
         }
@@ -46,16 +46,15 @@ impl Fixture {
         let assignments = vec![replicas.to_vec()];
         let configs = [("min.insync.replicas", min_isr), ("remote.wal.storage.enable", "false")];
         let creating = async move { kafka.create_assigned_topic("orders", assignments, &configs).await };
-        cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, creating).expect("topic creation timed out");
+        cluster.run_client(RECOVERY_TIMEOUT, creating).expect("topic creation timed out");
         Self { cluster, history: History::new(), tp: ("orders".to_owned(), 0) }
     }
 
     fn produce(&self) {
         let cluster = &self.cluster;
         let history = &self.history;
-        let kafka = KafkaClient::new("w", &cluster.hosts());
         let workload = Workload::steady(&self.tp, "w", Acks::All);
-        cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+        cluster.spawn_producer(history, workload);
         cluster.world.run_for(SECOND / 2);
     }
 
@@ -74,10 +73,7 @@ impl Fixture {
                 sleep(SECOND / 10).await;
             }
         };
-        self.cluster
-            .world
-            .block_on(&self.cluster.client_machine, RECOVERY_TIMEOUT, moving)
-            .expect("the move timed out");
+        self.cluster.run_client(RECOVERY_TIMEOUT, moving).expect("the move timed out");
         self.cluster.world.run_for(SECOND);
     }
 
@@ -87,7 +83,7 @@ impl Fixture {
         self.cluster.world.run_for(3 * SECOND);
         let kafka = KafkaClient::new("asking", &self.cluster.hosts()[..1]);
         let asking = async move { kafka.partition("orders", 0).await };
-        let view = self.cluster.world.block_on(&self.cluster.client_machine, RECOVERY_TIMEOUT, asking);
+        let view = self.cluster.run_client(RECOVERY_TIMEOUT, asking);
         assert_eq!(view.expect("request timed out").expect("the topic exists").1.leader, None);
     }
 
@@ -425,7 +421,7 @@ fn only_replica_that_was_assigned_to_a_dead_broker_starts_empty() {
     test.cluster.crash_broker(0, Crash::PowerLoss);
     let kafka = KafkaClient::new("admin", &test.cluster.hosts()[1..]);
     let creating = async move { kafka.create_assigned_topic("late", vec![vec![1]], &[]).await };
-    test.cluster.world.block_on(&test.cluster.client_machine, RECOVERY_TIMEOUT, creating).expect("request timed out");
+    test.cluster.run_client(RECOVERY_TIMEOUT, creating).expect("request timed out");
     test.cluster.start_broker(0);
     checks::wait_full_isr(&test.cluster, &[("late".to_owned(), 0)]);
 }

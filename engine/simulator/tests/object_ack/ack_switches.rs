@@ -13,7 +13,6 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -22,9 +21,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Starts a cluster with a `min.insync.replicas=2` topic and an acks=all producer.
 fn start_with_producer(seed: u64) -> (Cluster, TopicPartition, Rc<History>) {
     let cluster = Cluster::started(seed, &ClusterSpec::default());
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 2, &[("min.insync.replicas", "2")]);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
@@ -34,15 +31,11 @@ fn start_with_producer(seed: u64) -> (Cluster, TopicPartition, Rc<History>) {
 
 fn write(cluster: &Cluster, history: &Rc<History>, tp: &TopicPartition, writer: &str, acks: Acks) {
     let writing = Workload::steady(tp, writer, acks);
-    let running =
-        producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(history, running);
+    cluster.spawn_producer(history, writing);
 }
 
 fn switch_to_object_acks(cluster: &Cluster) {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let altering = async move { kafka.alter_topic("orders", "remote.wal.ack", "object").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, altering).expect("config change timed out");
+    cluster.alter_topic("orders", "remote.wal.ack", "object");
 }
 
 /// Runs for `seconds` and returns the number of records committed in each second.
@@ -109,8 +102,7 @@ fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
         cluster.world.run_for(SECOND);
         let kafka = KafkaClient::new("electing", &cluster.hosts());
         let electing = async move { kafka.elect_preferred().await };
-        let elected =
-            cluster.world.block_on(&cluster.client_machine, MINUTE, electing).expect("request should complete");
+        let elected = cluster.run_client(MINUTE, electing).expect("request should complete");
         let mut results = elected.expect("request should complete").into_iter();
         assert!(
             results.any(|result| result.error_code == ErrorCode::RequestTimedOut.code()),

@@ -41,14 +41,11 @@ impl Fixture {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "50000")];
         let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let fixture = Self { cluster, history: History::new(), tp: ("orders".to_owned(), 0) };
         for writer in ["w0", "w1"] {
             let writing = Workload::steady(&fixture.tp, writer, Acks::All);
-            let kafka = KafkaClient::new(writer, &fixture.cluster.hosts());
-            let random = fixture.cluster.world.random();
-            let running = producer::run(kafka, fixture.history.clone(), writing, random);
-            fixture.cluster.spawn_awaited(&fixture.history, running);
+            fixture.cluster.spawn_producer(&fixture.history, writing);
         }
         fixture.cluster.world.run_for(20 * SECOND);
         fixture
@@ -73,7 +70,7 @@ impl Fixture {
     fn offset(&self, timestamp: i64) -> i64 {
         let kafka = KafkaClient::new("asking", &self.live_hosts());
         let topic = self.tp.0.clone();
-        let result = self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, async move {
+        let result = self.cluster.run_client(MINUTE, async move {
             loop {
                 let _ = kafka.refresh(&[&topic]).await;
                 match kafka.offset(&topic, 0, timestamp).await {
@@ -115,10 +112,7 @@ impl Fixture {
         let topic = self.tp.0.clone();
         let records = records.clone();
         let sending = async move { kafka.send(&topic, &records).await };
-        self.cluster
-            .world
-            .block_on(&self.cluster.client_machine, MINUTE, sending)
-            .expect("partition should have a leader")
+        self.cluster.run_client(MINUTE, sending).expect("partition should have a leader")
     }
 }
 
@@ -175,7 +169,7 @@ fn leader_deposed_during_backfill_rejoins_isr_with_whole_log() {
     let kafka = KafkaClient::new("reassigning", &fixture.cluster.hosts());
     let tp = fixture.tp.clone();
     let reassigning = async move { kafka.reassign(&tp, Some(target)).await };
-    let code = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reassigning);
+    let code = fixture.cluster.run_client(MINUTE, reassigning);
     assert_eq!(code.expect("request should complete"), ErrorCode::None);
     fixture.assert_backfill_pending("after adding a replica");
 
@@ -197,7 +191,7 @@ fn leader_deposed_during_backfill_rejoins_isr_with_whole_log() {
         }
         sleep(3 * SECOND).await;
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, switching).expect("switch timed out");
+    fixture.cluster.run_client(MINUTE, switching).expect("switch timed out");
     assert_eq!(fixture.leader(), deposed);
     checks::finish(&mut fixture.cluster, &fixture.history, &[]);
 }
@@ -209,19 +203,11 @@ fn retry_to_leader_without_local_log_is_deduplicated() {
     let mut fixture = Fixture::new(4);
     let kafka = KafkaClient::new("again", &fixture.cluster.hosts());
     let request = async move { kafka.producer_id().await.expect("request should succeed") };
-    let (id, epoch) = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, request)
-        .expect("request should complete");
+    let (id, epoch) = fixture.cluster.run_client(MINUTE, request).expect("request should complete");
     let producer = BatchProducer { id: ProducerId::new(id), epoch: ProducerEpoch::new(epoch), base_sequence: Some(0) };
     let values = [Bytes::from_static(b"again:0 value")];
     let encoding = async move { producer::encode(BatchBuilder::new(Compression::None).producer(producer), &values) };
-    let records = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, SECOND, encoding)
-        .expect("task should complete immediately");
+    let records = fixture.cluster.run_client(SECOND, encoding).expect("task should complete immediately");
     fixture.history.with(&fixture.tp, |partition| {
         partition.writers.insert("again".to_owned(), (Some(Acks::All), 1));
     });
@@ -255,11 +241,7 @@ fn objects_of_lost_leader_are_kept_until_their_records_are_deleted() {
         }
         kafka.delete_records(&tp, -1).await
     };
-    let response = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, deleting)
-        .expect("request should complete");
+    let response = fixture.cluster.run_client(MINUTE, deleting).expect("request should complete");
     let response = response.expect("request should complete");
     assert_eq!(response.error_code, 0);
     let left = fixture.cluster.world.run_until(2 * MINUTE, |_| count_objects(&fixture.cluster, &first) == 0);
@@ -277,10 +259,9 @@ fn checkpoints_drop_deleted_partitions() {
     for (topic, records_max) in [("orders", u64::MAX), ("returns", 100)] {
         let kafka = KafkaClient::new(topic, &cluster.hosts());
         let creating = async move { kafka.create_topic(topic, 1, 1, &[("remote.wal.ack", "object")]).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let writing = Workload { records_max, ..Workload::steady(&(topic.to_owned(), 0), topic, Acks::All) };
-        let kafka = KafkaClient::new(topic, &cluster.hosts());
-        cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), writing, cluster.world.random()));
+        cluster.spawn_producer(&history, writing);
     }
     // Counts the partitions for which a checkpoint has an end offset, and those for which it has log state.
     let checkpoint_sizes = || {
@@ -292,7 +273,7 @@ fn checkpoints_drop_deleted_partitions() {
     assert_eq!(checkpoint_sizes(), Some((2, 2)));
     let kafka = KafkaClient::new("deleting", &cluster.hosts());
     let deleting = async move { kafka.delete_topic("returns").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+    cluster.run_client(MINUTE, deleting).expect("topic deletion timed out");
     cluster.world.run_for(10 * SECOND);
     assert_eq!(checkpoint_sizes(), Some((1, 1)));
 }

@@ -297,9 +297,7 @@ pub fn leader_returns_with_divergent_tail(random: &mut Random) -> ScenarioBuilde
 }
 
 fn create(cluster: &Cluster, replicas: i16) -> TopicPartition {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, replicas, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, replicas, &[("remote.wal.ack", "object")]);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
     tp
@@ -312,9 +310,7 @@ fn single_replica_recovers_all_records_after_disk_loss() {
         let tp = create(&cluster, 1);
         let history = History::new();
         let writing = Workload { in_flight: 3, ..Workload::steady(&tp, "w0", Acks::All) };
-        let writer =
-            producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-        cluster.spawn_awaited(&history, writer);
+        cluster.spawn_producer(&history, writing);
         for _ in 0..3 {
             cluster.world.run_for(Duration::from_secs(2));
             cluster.lose_disk(0);
@@ -338,9 +334,7 @@ fn recovery_backs_off_from_throttled_bucket_and_serves_other_topics() {
     let history = History::new();
     let write = |cluster: &Cluster, tp: &TopicPartition, writer: &str, records_max| {
         let writing = Workload { records_max, ..Workload::steady(tp, writer, Acks::All) };
-        let random = cluster.world.random();
-        let running = producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, random);
-        cluster.spawn_awaited(&history, running);
+        cluster.spawn_producer(&history, writing);
     };
     write(&cluster, &tp, "w0", 1000);
     cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
@@ -359,9 +353,7 @@ fn recovery_backs_off_from_throttled_bucket_and_serves_other_topics() {
     assert!((10..300).contains(&requests), "the broker sent {requests} requests in a minute");
 
     // A new topic does not depend on the bucket.
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("new", 1, 1, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("new", 1, 1, &[]);
     write(&cluster, &("new".to_owned(), 0), "w1", 100);
     cluster.world.run_until(ms(20_000), |_| history.running.get() == 0).expect("the new topic should accept writes");
     write(&cluster, &tp, "w2", 100);
@@ -385,9 +377,7 @@ fn ambiguous_puts_block_acks_and_store_each_record_once() {
     let tp = create(&cluster, 2);
     let history = History::new();
     let writing = Workload { in_flight: 3, ..Workload::steady(&tp, "w0", Acks::All) };
-    let writer =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, writer);
+    cluster.spawn_producer(&history, writing);
     let acknowledged = || history.with(&tp, |partition| partition.acknowledged);
     cluster.world.run_for(ms(2000));
     cluster.bucket.change_faults(|faults| faults.lost_put_responses_per_mille = 1000);
@@ -403,7 +393,7 @@ fn ambiguous_puts_block_acks_and_store_each_record_once() {
     assert!(acknowledged() > before, "acknowledgements should resume");
     let stored: Vec<Range<i64>> = missing_objects::objects(&cluster).into_iter().map(|(offsets, _)| offsets).collect();
     let reading = wal_metadata::created_offsets(KafkaClient::new("reader", &cluster.hosts()));
-    let published = cluster.world.block_on(&cluster.client_machine, MINUTE, reading).expect("read timed out");
+    let published = cluster.run_client(MINUTE, reading).expect("read timed out");
     let of_stream = published.into_iter().filter(|(sequence, _)| *sequence >= SEQUENCED_BASE);
     let published: Vec<Range<i64>> = of_stream.map(|(_, offsets)| offsets).collect();
     for mut ranges in [stored, published] {
@@ -426,9 +416,7 @@ fn new_leader_recovers_from_bucket_of_another_zone() {
         let tp = create(&cluster, 2);
         let history = History::new();
         let writing = Workload { in_flight: 3, ..Workload::steady(&tp, "w0", Acks::All) };
-        let writer =
-            producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-        cluster.spawn_awaited(&history, writer);
+        cluster.spawn_producer(&history, writing);
         let acknowledged = || history.with(&tp, |partition| partition.acknowledged);
         for _ in 0..3 {
             let leader = checks::leader_of(&cluster, &tp);
@@ -507,7 +495,7 @@ fn full_upload_queue_delays_writes_unless_the_bucket_is_unavailable() {
             }
             codes
         };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("writes timed out")
+        cluster.run_client(MINUTE, writing).expect("writes timed out")
     };
     cluster.world.run_for(Duration::from_secs(2));
     cluster.bucket.change_faults(|faults| faults.extra_latency = ms(50));
@@ -533,7 +521,7 @@ fn both_ack_modes_share_upload_slots_without_starvation() {
             kafka.create_topic("by-replicas", 2, 2, &[("min.insync.replicas", "2")]).await;
             kafka.create_topic("by-objects", 2, 2, &[("remote.wal.ack", "object")]).await;
         };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let topics = ["by-replicas", "by-objects"];
         let partitions = topics.map(|topic| [0, 1].map(|partition| (topic.to_owned(), partition)));
         checks::wait_full_isr(&cluster, &partitions.concat());
@@ -548,9 +536,7 @@ fn both_ack_modes_share_upload_slots_without_starvation() {
         let history = History::new();
         for (number, tp) in partitions.iter().flatten().cycle().take(16).enumerate() {
             let writing = Workload::steady(tp, &format!("w{number}"), Acks::All);
-            let kafka = KafkaClient::new(&writing.writer, &cluster.hosts());
-            let writer = producer::run(kafka, history.clone(), writing, cluster.world.random());
-            cluster.spawn_awaited(&history, writer);
+            cluster.spawn_producer(&history, writing);
         }
         // The first checkpoint, which does not use a slot either, comes later.
         cluster.world.run_for(ms(750));
@@ -597,16 +583,14 @@ pub fn lagging_replica_leads_after_retention_deleted_objects() {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
         let creating = async move { kafka.create_topic("orders", 1, 2, &configs).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let tp = ("orders".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         let leader = checks::leader_of(&cluster, &tp);
         let history = History::new();
         let write = |cluster: &Cluster, writer: &str, records_max| {
             let writing = Workload { records_max, ..Workload::steady(&tp, writer, Acks::All) };
-            let random = cluster.world.random();
-            let running = producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, random);
-            cluster.spawn_awaited(&history, running);
+            cluster.spawn_producer(&history, writing);
         };
         write(&cluster, "w0", 300);
         cluster.world.run_for(Duration::from_secs(1));
@@ -643,15 +627,13 @@ fn garbage_collection_keeps_up_on_slow_bucket() {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
     let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let tp = ("orders".to_owned(), 0);
     cluster.bucket.change_faults(|faults| faults.extra_latency = ms(50));
     let history = History::new();
     for number in 0..16 {
         let writing = Workload { pause: ms(0)..ms(60), ..Workload::steady(&tp, &format!("w{number}"), Acks::All) };
-        let kafka = KafkaClient::new(&writing.writer, &cluster.hosts());
-        let writer = producer::run(kafka, history.clone(), writing, cluster.world.random());
-        cluster.spawn_awaited(&history, writer);
+        cluster.spawn_producer(&history, writing);
     }
     cluster.world.run_for(Duration::from_secs(40));
     let written = cluster.metric("sakia_wal_objects_total", "");
@@ -664,19 +646,13 @@ fn garbage_collection_keeps_up_on_slow_bucket() {
 fn min_isr_applies_only_with_replica_acks() {
     for seed in sample_seeds(1..=3) {
         let mut cluster = Cluster::started(seed, &ClusterSpec::default());
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "2")]).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("orders", 1, 2, &[("min.insync.replicas", "2")]);
         let tp = ("orders".to_owned(), 0);
         let history = History::new();
         let writing = Workload::steady(&tp, "w0", Acks::All);
-        let running =
-            producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-        cluster.spawn_awaited(&history, running);
+        cluster.spawn_producer(&history, writing);
         let switch = |cluster: &Cluster, to: &'static str| {
-            let kafka = KafkaClient::new("admin", &cluster.hosts());
-            let altering = async move { kafka.alter_topic("orders", "remote.wal.ack", to).await };
-            cluster.world.block_on(&cluster.client_machine, MINUTE, altering).expect("config change timed out");
+            cluster.alter_topic("orders", "remote.wal.ack", to);
         };
         let acknowledged = || history.with(&tp, |partition| partition.acknowledged);
         for (to, progress) in [("object", true), ("replica", false), ("object", true)] {
@@ -707,9 +683,7 @@ fn partition_is_reassigned_when_its_only_replica_stays_down() {
         let history = History::new();
         let write = |cluster: &Cluster, writer: &str, records_max| {
             let writing = Workload { records_max, ..Workload::steady(&tp, writer, Acks::All) };
-            let random = cluster.world.random();
-            let running = producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, random);
-            cluster.spawn_awaited(&history, running);
+            cluster.spawn_producer(&history, writing);
         };
         write(&cluster, "w0", 500);
         cluster.world.run_for(Duration::from_secs(2));
@@ -728,9 +702,7 @@ fn delete_records_removes_wal_objects() {
     let tp = create(&cluster, 2);
     let history = History::new();
     let writing = Workload { records_max: 1000, ..Workload::steady(&tp, "w0", Acks::All) };
-    let writer =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, writer);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
     cluster.world.run_for(MINUTE);
     let written = count_sequenced_objects(&cluster);
@@ -738,11 +710,8 @@ fn delete_records_removes_wal_objects() {
     let kafka = KafkaClient::new("deleting", &cluster.hosts());
     let deleted = tp.clone();
     let deleting = async move { kafka.delete_records(&deleted, 500).await };
-    let response = cluster
-        .world
-        .block_on(&cluster.client_machine, MINUTE, deleting)
-        .expect("request should complete")
-        .expect("request should complete");
+    let response =
+        cluster.run_client(MINUTE, deleting).expect("request should complete").expect("request should complete");
     assert_eq!((response.error_code, response.low_watermark), (0, 500));
     history.with(&tp, |partition| partition.start = 500);
     let left = cluster.world.run_until(MINUTE, |_| count_sequenced_objects(&cluster) * 3 < written * 2);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::{Crash, sample_seeds};
-use sakia_io::{fs, sleep};
+use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::list_offsets::LATEST;
 use sakia_remote::ObjectKey;
@@ -22,19 +22,16 @@ use sakia_store::simulated::Availability;
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition, writer_and_number};
 use crate::harness::client::KafkaClient;
-use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
+use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::trace;
 use crate::tests::tiered::tier::Fixture;
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const UNCLEAN: &str = "kafka_controller_controllerstats_uncleanleaderelections_total";
 
 fn create(cluster: &Cluster, replicas: i16) -> TopicPartition {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, replicas, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, replicas, &[("remote.wal.ack", "object")]);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
     tp
@@ -44,28 +41,13 @@ fn create(cluster: &Cluster, replicas: i16) -> TopicPartition {
 pub fn write(cluster: &Cluster, tp: &TopicPartition, writer: &str, records: u64) -> BTreeMap<i64, Bytes> {
     let history = History::new();
     let writing = Workload { records_max: records, ..Workload::steady(tp, writer, Acks::All) };
-    let running =
-        producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
     history.with(tp, |partition| partition.committed.clone())
 }
 
 fn end_of(written: &BTreeMap<i64, Bytes>) -> i64 {
     written.keys().next_back().expect("at least one record was written") + 1
-}
-
-/// Erases a broker's disk and leaves the broker down.
-fn wipe(cluster: &mut Cluster, broker: usize) {
-    cluster.crash_broker(broker, Crash::PowerLoss);
-    let machine = &cluster.brokers[broker].machine;
-    machine.power_on();
-    let emptying = async move { fs::remove_dir_all(LOG_DIR.as_ref()).await };
-    cluster
-        .world
-        .block_on(machine, MINUTE, emptying)
-        .expect("disk operation timed out")
-        .expect("disk operation should succeed");
 }
 
 /// Returns the offset range and key of each data object in the sequenced WAL streams, in offset order. Only one topic
@@ -103,7 +85,7 @@ fn remove_objects(cluster: &Cluster, keys: Vec<ObjectKey>) -> Vec<(ObjectKey, By
 fn restore_objects(cluster: &Cluster, taken: Vec<(ObjectKey, Bytes)>) {
     let bucket = cluster.bucket.clone();
     let putting = async move { taken.into_iter().for_each(|(key, content)| bucket.overwrite(&key, content)) };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, putting).expect("task should complete immediately");
+    cluster.run_client(MINUTE, putting).expect("task should complete immediately");
 }
 
 /// Deletes the checkpoints, so that a leader without a log has to read all objects before it serves.
@@ -135,7 +117,7 @@ fn wait_for_high_watermark(cluster: &Cluster, tp: &TopicPartition, limit: Durati
             sleep(Duration::from_millis(50)).await;
         }
     };
-    cluster.world.block_on(&cluster.client_machine, limit, request).ok()
+    cluster.run_client(limit, request).ok()
 }
 
 /// Triggers an unclean election, retrying until a candidate is available.
@@ -151,7 +133,7 @@ pub fn elect_unclean(cluster: &Cluster, tp: &TopicPartition) -> ErrorCode {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, electing).expect("request should complete")
+    cluster.run_client(MINUTE, electing).expect("request should complete")
 }
 
 /// Returns the name of the producer whose record is at `offset` in a broker's log.
@@ -166,7 +148,7 @@ fn assert_unclean_recovery_from_missing_object(seed: u64) {
     let before = write(&cluster, &tp, "w0", 900);
     let (missing, key) = lose_object(&cluster);
     assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::ElectionNotNeeded, "seed {seed}: the partition has a leader");
-    wipe(&mut cluster, 0);
+    cluster.lose_disk(0);
     remove_checkpoints(&cluster);
     cluster.start_broker(0);
     let mut end = None;
@@ -181,7 +163,7 @@ fn assert_unclean_recovery_from_missing_object(seed: u64) {
     assert_eq!(cluster.controllers[0].metric(UNCLEAN, ""), unclean + 1, "seed {seed}");
     let after = write(&cluster, &tp, "w1", 100);
     assert_eq!(after.keys().next(), Some(&missing.start), "seed {seed}");
-    wipe(&mut cluster, 0);
+    cluster.lose_disk(0);
     cluster.start_broker(0);
     let end = wait_for_high_watermark(&cluster, &tp, MINUTE)
         .expect("records acknowledged after the election should be recoverable");
@@ -254,7 +236,7 @@ fn assert_unclean_recovery_from_corrupt_object(byte: impl Fn(usize) -> usize) {
     let (corrupted, key) = objects.swap_remove(objects.len() / 2);
     let length = cluster.bucket.object(&key).expect("file or object should exist").len();
     corrupt(&cluster, key, byte(length));
-    wipe(&mut cluster, 0);
+    cluster.lose_disk(0);
     remove_checkpoints(&cluster);
     cluster.start_broker(0);
     assert_eq!(
@@ -289,7 +271,7 @@ fn start_with_corrupt_newest_object(brokers: usize, replicas: &[i32]) -> (Cluste
         let replicas = vec![replicas.to_vec()];
         let creating =
             async move { kafka.create_assigned_topic(topic, replicas, &[("remote.wal.ack", "object")]).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let tp = (topic.to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         ends.insert(tp.clone(), end_of(&write(&cluster, &tp, topic, records)));
@@ -363,9 +345,7 @@ fn lost_object_stops_only_the_partitions_that_had_records_in_it() {
     for has_checkpoints in [false, true] {
         let mut cluster = Cluster::started(1, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
         let orders = create(&cluster, 1);
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move { kafka.create_topic("other", 1, 1, &[("remote.wal.ack", "object")]).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("other", 1, 1, &[("remote.wal.ack", "object")]);
         let other = ("other".to_owned(), 0);
         let mut written = write(&cluster, &other, "w0", 1);
         write(&cluster, &orders, "w1", 60);
@@ -373,7 +353,7 @@ fn lost_object_stops_only_the_partitions_that_had_records_in_it() {
         written.extend(write(&cluster, &other, "w2", 60));
         cluster.world.run_for(Duration::from_secs(15));
         corrupt(&cluster, key, 40);
-        wipe(&mut cluster, 0);
+        cluster.lose_disk(0);
         if !has_checkpoints {
             remove_checkpoints(&cluster);
         }
@@ -397,7 +377,7 @@ fn corrupt_checkpoint_does_not_block_recovery() {
     let checkpoints: Vec<ObjectKey> = cluster.bucket.keys().into_iter().filter(is_checkpoint).collect();
     assert!(!checkpoints.is_empty(), "a checkpoint should be written every ten seconds");
     checkpoints.into_iter().for_each(|key| corrupt(&cluster, key, 10));
-    wipe(&mut cluster, 0);
+    cluster.lose_disk(0);
     cluster.start_broker(0);
     assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), Some(end_of(&written)));
     let log = checks::read_replica_log(&cluster.brokers[0], &tp).expect("replica should have a log");
@@ -413,7 +393,7 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         let before = write(&cluster, &tp, "w0", 900);
         cluster.world.run_for(Duration::from_secs(15));
         let (missing, _) = lose_object(&cluster);
-        wipe(&mut cluster, 0);
+        cluster.lose_disk(0);
         cluster.start_broker(0);
         assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), Some(end_of(&before)), "seed {seed}");
         let after = write(&cluster, &tp, "w1", 100);
@@ -427,8 +407,7 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         let kafka = KafkaClient::new("deleting", &cluster.hosts());
         let deleted = tp.clone();
         let deleting = async move { kafka.delete_records(&deleted, missing.end).await };
-        let response =
-            cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("request should complete");
+        let response = cluster.run_client(MINUTE, deleting).expect("request should complete");
         assert_eq!(response.expect("request should complete").error_code, 0, "seed {seed}");
         cluster.world.run_for(Duration::from_secs(5));
         assert_eq!((local(), cluster.metric("sakia_wal_backfill_blocked", "")), (expected, 0), "seed {seed}");
@@ -453,7 +432,7 @@ fn backfill_does_not_abandon_records_before_large_gap() {
     let missing = 300..300 + LIST_KEYS_MAX;
     assert!((missing.end + 50..missing.end + LIST_KEYS_MAX).contains(&keys.len()), "there are {} objects", keys.len());
     let taken = remove_objects(&cluster, keys[missing].to_vec());
-    wipe(&mut cluster, 0);
+    cluster.lose_disk(0);
     cluster.start_broker(0);
     assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), Some(end_of(&written)));
     cluster.world.run_for(MINUTE);
@@ -473,7 +452,7 @@ fn reregistration_retries_blocked_backfill_immediately() {
     let mut objects = objects(&cluster);
     let (_, key) = objects.swap_remove(objects.len() / 2);
     let taken = remove_objects(&cluster, vec![key]);
-    wipe(&mut cluster, 0);
+    cluster.lose_disk(0);
     cluster.start_broker(0);
     written.extend(write(&cluster, &tp, "w1", 100));
     // After this time, the retry backoff has grown to several minutes.
@@ -506,7 +485,7 @@ fn unclean_leader_keeps_and_uploads_local_records_missing_from_wal() {
                 cluster.bucket.remove(&key);
             }
         }
-        wipe(&mut cluster, leader);
+        cluster.lose_disk(leader);
         cluster.start_broker(1 - leader);
         assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), None, "seed {seed}");
         assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::None, "seed {seed}");
@@ -516,7 +495,7 @@ fn unclean_leader_keeps_and_uploads_local_records_missing_from_wal() {
             "seed {seed}: local records must be kept"
         );
         let end = end_of(&write(&cluster, &tp, "w2", 100));
-        wipe(&mut cluster, 1 - leader);
+        cluster.lose_disk(1 - leader);
         cluster.start_broker(leader);
         assert_eq!(
             wait_for_high_watermark(&cluster, &tp, MINUTE),
@@ -540,7 +519,7 @@ fn replica_truncates_records_discarded_by_unclean_election() {
     cluster.bucket.remove(key);
     let whole = 1 - checks::leader_of(&cluster, &tp);
     cluster.crash_broker(whole, Crash::Kill);
-    wipe(&mut cluster, 1 - whole);
+    cluster.lose_disk(1 - whole);
     remove_checkpoints(&cluster);
     cluster.start_broker(1 - whole);
     assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), None);
@@ -561,7 +540,7 @@ fn bucket_outage_is_not_treated_as_missing_objects() {
     let mut cluster = Cluster::started(5, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
     let tp = create(&cluster, 1);
     let written = end_of(&write(&cluster, &tp, "w0", 300));
-    wipe(&mut cluster, 0);
+    cluster.lose_disk(0);
     cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::from_secs(1));
     cluster.start_broker(0);
     assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::None, "recovery should still be in progress");

@@ -44,7 +44,7 @@ impl Fixture {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [configs, &[("remote.wal.ack", "object")]].concat();
         let creating = async move { kafka.create_topic("orders", 1, 2, &configs).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let tp = ("orders".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         let leader = checks::leader_of(&cluster, &tp);
@@ -56,8 +56,7 @@ impl Fixture {
         let non_replica = others.pop().expect("three brokers");
         let history = History::new();
         let writing = Workload::steady(&tp, "w0", Acks::All);
-        let kafka = KafkaClient::new("w0", &cluster.hosts());
-        cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), writing, cluster.world.random()));
+        cluster.spawn_producer(&history, writing);
         cluster.world.run_for(3 * SECOND);
         Self { cluster, history, tp, leader, follower, non_replica }
     }
@@ -125,7 +124,7 @@ pub fn collector_with_stale_image_keeps_objects_of_new_topic() {
     let tp = ("orders".to_owned(), 0);
     let history = History::new();
     let creating = async move { admin.create_topic("orders", 1, 1, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let writing = Workload::steady(&tp, "w0", Acks::All);
     cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), writing, cluster.world.random()));
     cluster.world.run_for(5 * SECOND);
@@ -222,7 +221,7 @@ fn isolated_leader_acknowledges_nothing_after_its_seals_were_deleted() {
             let code = kafka.produce(leader_id, batch).await.expect("the broker should respond").error_code;
             (ErrorCode::from_wire(code), kafka.offset("orders", 0, LATEST).await.expect("the broker should respond"))
         };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("the write timed out")
+        cluster.run_client(MINUTE, writing).expect("the write timed out")
     };
     let (code, high_watermark) = write();
     assert_eq!(code, ErrorCode::RequestTimedOut);
@@ -245,13 +244,11 @@ fn start_with_short_retention(seed: u64, segment_ms: &'static str) -> Cluster {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "10000"), ("segment.ms", segment_ms)];
     let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let tp = ("orders".to_owned(), 0);
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);
-    let running =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster
 }
 
@@ -262,7 +259,7 @@ fn corrupt_header(cluster: &Cluster, key: &ObjectKey) {
     let bucket = cluster.bucket.clone();
     let key = key.clone();
     let corrupting = async move { bucket.overwrite(&key, bytes.into()) };
-    cluster.world.block_on(&cluster.client_machine, SECOND, corrupting).expect("task should complete immediately");
+    cluster.run_client(SECOND, corrupting).expect("task should complete immediately");
 }
 
 /// The partitions of a corrupt object are unknown, so it is kept, along with the rest of its stream. Other streams are

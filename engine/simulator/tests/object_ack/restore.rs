@@ -91,7 +91,7 @@ impl Fixture {
 
     fn run<T: 'static, F: Future<Output = T> + 'static>(&self, task: impl FnOnce(Rc<KafkaClient>) -> F) -> T {
         let task = task(KafkaClient::new("admin", &self.cluster.hosts()));
-        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, task).expect("the cluster is available")
+        self.cluster.run_client(MINUTE, task).expect("the cluster is available")
     }
 
     /// Creates a topic with one partition and starts a producer.
@@ -839,7 +839,7 @@ fn broker_whose_stream_was_collected_while_it_was_fenced_starts_a_new_stream() {
     cluster.world.run_for(5 * SECOND);
     let kafka = KafkaClient::new("admin", &cluster.hosts()[1..]);
     let deleting = async move { kafka.delete_topic("deleted").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("the other broker is available");
+    cluster.run_client(MINUTE, deleting).expect("the other broker is available");
     assert!(cluster.poll_until(2 * MINUTE, || count_objects(cluster, old_stream) == 0));
 
     fixture.cluster.heal();
@@ -893,6 +893,6 @@ fn write_on_first_broker(fixture: &Fixture, topic: &'static str, replicas: &'sta
         kafka.create_assigned_topic(topic, vec![replicas.to_vec()], &[OBJECT_ACK]).await;
         producer::run(kafka, history, workload, random).await;
     };
-    let produced = fixture.cluster.world.block_on(&fixture.cluster.client_machine, 5 * MINUTE, producing);
+    let produced = fixture.cluster.run_client(5 * MINUTE, producing);
     produced.expect("the records are acknowledged");
 }

@@ -38,7 +38,7 @@ fn start_and_fail_over(wal_latency: Duration, wal_timeout_ms: &str) {
         let configs = [TIERED_TOPIC_CONFIGS, &[("remote.wal.ack", "object")]].concat();
         kafka.create_topic("slow", 1, 3, &configs).await;
     };
-    cluster.world.block_on(&cluster.client_machine, LIMIT, creating).expect("the cluster should start");
+    cluster.run_client(LIMIT, creating).expect("the cluster should start");
 
     let tp = ("slow".to_owned(), 0);
     let history = History::new();

@@ -132,11 +132,11 @@ fn take_over(load: Load) -> Cost {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let replicas = (0..load.partitions).map(|_| vec![1]).collect();
     let creating = async move { kafka.create_assigned_topic(TOPIC, replicas, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let partitions: Vec<TopicPartition> = (0..load.partitions).map(|index| (TOPIC.to_owned(), index)).collect();
     checks::high_watermarks(&cluster, &partitions);
     let writing = write(KafkaClient::new("producer", &cluster.hosts()), load);
-    let retried = cluster.world.block_on(&cluster.client_machine, 5 * MINUTE, writing).expect("writes timed out");
+    let retried = cluster.run_client(5 * MINUTE, writing).expect("writes timed out");
 
     cluster.crash_broker(0, Crash::Kill);
     let bucket = cluster.bucket.clone();
@@ -149,7 +149,7 @@ fn take_over(load: Load) -> Cost {
             bucket.overwrite(&key, stream_checkpoint::encode(&checkpoint));
         }
     };
-    cluster.world.block_on(&cluster.client_machine, SECOND, removing_states).expect("the task does not wait");
+    cluster.run_client(SECOND, removing_states).expect("the task does not wait");
     cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::from_millis(20));
     let object_count = objects(&cluster).len();
     let gets_before = cluster.bucket.ledger().attempts(Verb::Get);
@@ -157,7 +157,7 @@ fn take_over(load: Load) -> Cost {
     let fenced_at = cluster.world.now();
     let kafka = KafkaClient::new("retrying", &cluster.hosts()[1..]);
     let retrying = async move { join_all((0..).zip(&retried).map(|(index, batch)| retry(&kafka, index, batch))).await };
-    let offsets = cluster.world.block_on(&cluster.client_machine, 5 * MINUTE, retrying).expect("no takeover");
+    let offsets = cluster.run_client(5 * MINUTE, retrying).expect("no takeover");
     let pause = cluster.world.now() - fenced_at;
     let original = i64::try_from(oldest_retry(load)).expect("the offset is small");
     assert!(offsets.iter().all(|(offset, _)| *offset == original), "a retry was appended: {offsets:?}");
@@ -196,7 +196,7 @@ fn gets_do_not_grow_with_the_number_of_leaderships_that_a_replica_has_missed() {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating =
         async move { kafka.create_assigned_topic(TOPIC, vec![vec![1, 2, 3]], &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     let partitions = [(TOPIC.to_owned(), 0)];
     missing_objects::write(&cluster, &partitions[0], "first", 100);
     cluster.stop_broker(2);
@@ -207,7 +207,7 @@ fn gets_do_not_grow_with_the_number_of_leaderships_that_a_replica_has_missed() {
             kafka.reassign(&tp, Some(replicas.to_vec())).await;
             kafka.elect_preferred().await.expect("the controller responds");
         };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, electing).expect("the election timed out");
+        cluster.run_client(MINUTE, electing).expect("the election timed out");
         missing_objects::write(&cluster, &partitions[0], &format!("w{round}"), 100);
         assert_eq!(cluster.brokers[checks::leader_of(&cluster, &partitions[0])].id, replicas[0]);
     }

@@ -81,7 +81,7 @@ fn write_one(fixture: &Fixture, without: Option<usize>, timestamp_ms: i64) -> Du
         KafkaClient::new(&name, &hosts).send("cold", batch.build().bytes()).await;
         now() - started_at
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, writing).expect("the write timed out")
+    fixture.cluster.run_client(MINUTE, writing).expect("the write timed out")
 }
 
 #[track_caller]
@@ -97,7 +97,7 @@ fn reassign(fixture: &Fixture, target: Option<usize>) {
     let tp = fixture.tp.clone();
     let target = target.map(|number| vec![fixture.cluster.brokers[number].id]);
     let reassigning = async move { kafka.reassign(&tp, target).await };
-    let code = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reassigning);
+    let code = fixture.cluster.run_client(MINUTE, reassigning);
     assert_eq!(code.expect("the controller should respond"), ErrorCode::None);
 }
 
@@ -132,7 +132,7 @@ fn stand_in_serves_the_whole_tiered_log_before_its_backfill_has_finished() {
     accumulate_untiered(&fixture, 4 * SECOND);
     write_one(&fixture, None, 600_000);
     fixture.cluster.world.run_for(12 * SECOND);
-    let now_ms = fixture.cluster.world.block_on(&fixture.cluster.client_machine, SECOND, async { wall_clock_ms() });
+    let now_ms = fixture.cluster.run_client(SECOND, async { wall_clock_ms() });
     let now_ms = now_ms.expect("the task does not wait");
     let queries = [0, now_ms - 17_000, now_ms - 14_000, now_ms + 300_000, MAX_TIMESTAMP, EARLIEST, LATEST_TIERED];
     let expected = queries.map(|timestamp| fixture.offset(timestamp));
@@ -352,9 +352,7 @@ pub fn partly_backfilled_log_is_compared_with_tiered_storage() {
         fixture.cluster.world.run_for(4 * SECOND);
     };
     let tp = fixture.tp.clone();
-    let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
-    let creating = async move { kafka.create_topic("pinned", 4, 1, &[("remote.wal.ack", "object")]).await };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, creating).expect("it is created");
+    fixture.cluster.create_topic("pinned", 4, 1, &[("remote.wal.ack", "object")]);
     // These records keep the later objects of each broker from being collected.
     for index in 0..4 {
         write(&fixture, &("pinned".to_owned(), index), &format!("pin{index}"), Acks::All, 1);
@@ -423,7 +421,7 @@ pub fn objects_that_vanish_from_an_open_stream_do_not_move_the_log_start_offset(
     assert_eq!(fixture.offset(EARLIEST), 0, "acknowledged records were given up");
     let bucket = fixture.cluster.bucket.clone();
     let restoring = async move { lost.into_iter().for_each(|(key, object)| bucket.overwrite(&key, object)) };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, SECOND, restoring).expect("it does not wait");
+    fixture.cluster.run_client(SECOND, restoring).expect("it does not wait");
     fixture.finish();
 }
 
@@ -460,7 +458,7 @@ fn replica_returns_through_a_stand_in_whose_backfill_is_blocked() {
             object[position] ^= 1;
             bucket.overwrite(&key, object.into());
         };
-        fixture.cluster.world.block_on(&fixture.cluster.client_machine, SECOND, damaging).expect("it does not wait");
+        fixture.cluster.run_client(SECOND, damaging).expect("it does not wait");
 
         let home = leader(&fixture);
         fixture.cluster.stop_broker(home);

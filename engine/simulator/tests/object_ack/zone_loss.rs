@@ -40,7 +40,7 @@ impl Fixture {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let creating =
             async move { kafka.create_assigned_topic("ledger", assignment, &[("remote.wal.ack", "object")]).await };
-        cluster.world.block_on(&cluster.client_machine, 60 * SECOND, creating).expect("topic creation timed out");
+        cluster.run_client(60 * SECOND, creating).expect("topic creation timed out");
         let partitions: Vec<_> = (0..3).map(|index| ("ledger".to_owned(), index)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         Self { cluster, history: History::new(), partitions }
@@ -51,9 +51,7 @@ impl Fixture {
         let name = format!("load{index}");
         let steady = Workload::steady(&self.partitions[index], &name, Acks::All);
         let workload = Workload { pause: SECOND / 20..SECOND / 5, ..steady };
-        let kafka = KafkaClient::new(&name, &self.cluster.hosts());
-        let running = producer::run(kafka, self.history.clone(), workload, self.cluster.world.random());
-        self.cluster.spawn_awaited(&self.history, running);
+        self.cluster.spawn_producer(&self.history, workload);
     }
 
     /// Writes to every partition with new producers, because the existing ones may be waiting for a timeout.
@@ -76,9 +74,7 @@ impl Fixture {
 
     /// Changes `remote.wal.ack`, and gives the leaders time to switch.
     fn set_ack_mode(&self, mode: &'static str) {
-        let kafka = KafkaClient::new("admin", &self.cluster.hosts());
-        let altering = async move { kafka.alter_topic("ledger", "remote.wal.ack", mode).await };
-        self.cluster.world.block_on(&self.cluster.client_machine, 60 * SECOND, altering).expect("the change timed out");
+        self.cluster.alter_topic("ledger", "remote.wal.ack", mode);
         self.cluster.world.run_for(3 * SECOND);
     }
 
@@ -222,7 +218,7 @@ fn lagging_leader_does_not_take_an_emptied_bucket_for_deleted_records() {
     assert_eq!(test.cluster.brokers[0].metric(BLOCKED, "partition=\"2\""), 1);
 
     let restoring = async move { objects.into_iter().for_each(|(bytes, key)| bucket.overwrite(&key, bytes)) };
-    test.cluster.world.block_on(&test.cluster.client_machine, SECOND, restoring).expect("this does not wait");
+    test.cluster.run_client(SECOND, restoring).expect("this does not wait");
     test.finish();
 }
 
@@ -263,9 +259,7 @@ fn log_is_recovered_from_replaced_streams_which_are_collected_after_their_topic(
     test.cluster.world.run_for(FAILOVER_BOUND);
     assert_eq!(test.cluster.brokers[2].metric(SWITCHES, ""), 1);
     checks::finish(&mut test.cluster, &test.history, &[]);
-    let kafka = KafkaClient::new("admin", &test.cluster.hosts());
-    let deleting = async move { kafka.delete_topic("ledger").await };
-    test.cluster.world.block_on(&test.cluster.client_machine, 60 * SECOND, deleting).expect("deletion timed out");
+    test.cluster.delete_topic("ledger");
     let is_collected = || crate::tests::object_ack::durability::count_sequenced_objects(&test.cluster) == 0;
     assert!(test.cluster.poll_until(FAILOVER_BOUND, is_collected), "{:?}", test.writers());
 }
@@ -314,7 +308,7 @@ fn partitions_are_reported_and_recovered_after_their_bucket_has_come_back_empty(
         assert_eq!(test.cluster.metric(BLOCKED, "topic=\"ledger\""), u64::try_from(crashed.len()).unwrap());
 
         let claiming = async move { markers.into_iter().for_each(|(bytes, key)| bucket.overwrite(&key, bytes)) };
-        test.cluster.world.block_on(&test.cluster.client_machine, SECOND, claiming).expect("this does not wait");
+        test.cluster.run_client(SECOND, claiming).expect("this does not wait");
         test.cluster.world.run_for(10 * SECOND);
         for tp in &test.partitions {
             if test.cluster.metric(BLOCKED, &format!("partition=\"{}\"", tp.1)) > 0 {

@@ -22,7 +22,6 @@ use crate::tests::placement::throttles::set_rate;
 use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier;
 use crate::workloads::consumer::FetchSource;
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 pub const SECOND: Duration = Duration::from_secs(1);
@@ -94,7 +93,7 @@ impl Fixture {
 
     fn run<T: 'static>(&self, client: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
         let kafka = KafkaClient::new("admin", &self.hosts());
-        self.world.block_on(&self.client_machine, MINUTE, client(kafka)).expect("the client timed out")
+        self.run_client(MINUTE, client(kafka)).expect("the client timed out")
     }
 
     pub fn alter(&self, name: &'static str, value: &'static str) {
@@ -108,9 +107,8 @@ impl Fixture {
     fn spawn_writer(&mut self, workload: Workload) {
         self.writers += 1;
         let workload = Workload { writer: format!("w{}", self.writers), ..workload };
-        let kafka = KafkaClient::new(&workload.writer, &self.hosts());
         let history = &self.tier.history;
-        self.spawn_awaited(history, producer::run(kafka, history.clone(), workload, self.world.random()));
+        self.spawn_producer(history, workload);
     }
 
     /// Writes about this many kilobytes to every partition.

@@ -111,7 +111,7 @@ impl Fixture {
     }
 
     fn run<F: Future + 'static>(&self, step: &str, task: impl FnOnce(Rc<KafkaClient>) -> F) -> F::Output {
-        let result = self.cluster.world.block_on(&self.cluster.client_machine, STEP_TIMEOUT, task(self.client()));
+        let result = self.cluster.run_client(STEP_TIMEOUT, task(self.client()));
         result.unwrap_or_else(|stalled| panic!("{step} did not finish: {stalled}"))
     }
 

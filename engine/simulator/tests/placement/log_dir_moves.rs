@@ -21,7 +21,7 @@ use crate::tests::admin::dynamic_config::try_alter;
 use crate::tests::log::log_dirs::acknowledged;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::offset_commits;
-use crate::workloads::producer::{self, Workload};
+use crate::workloads::producer::Workload;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl Fixture {
     fn with_client<T: 'static>(&self, client: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
         let kafka = KafkaClient::new("admin", &self.cluster.hosts());
         let running = async move { client(kafka).await };
-        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, running).expect("request timed out")
+        self.cluster.run_client(MINUTE, running).expect("request timed out")
     }
 
     fn call<R: Request + 'static>(&self, broker: usize, request: R, version: i16) -> R::Response {
@@ -73,9 +73,7 @@ impl Fixture {
     fn produce(&self, pause: Duration) {
         let steady = Workload::steady(&self.tp, "writer", Acks::All);
         let workload = Workload { in_flight: 3, pause: pause..2 * pause, value_bytes: 100..400, ..steady };
-        let kafka = KafkaClient::new("writer", &self.cluster.hosts());
-        let random = self.cluster.world.random();
-        self.cluster.spawn_awaited(&self.history, producer::run(kafka, self.history.clone(), workload, random));
+        self.cluster.spawn_producer(&self.history, workload);
         self.wait_for_writes(100);
     }
 

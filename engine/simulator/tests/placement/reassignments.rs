@@ -18,7 +18,7 @@ use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 use crate::tests::coordinators::txn_scenarios::{quiet, run_seeds, with_transactions};
 use crate::tests::log::log_dirs::acknowledged;
 use crate::tests::seeds::sample_cases;
-use crate::workloads::producer::{self, Workload};
+use crate::workloads::producer::Workload;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -132,17 +132,14 @@ impl Fixture {
     /// Starts with replicas on brokers 1 and 2, of which the first leads.
     fn start(seed: u64, spec: ClusterSpec) -> Self {
         let cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, ..spec });
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move { kafka.create_topic(TOPIC, 1, 1, &[]).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic(TOPIC, 1, 1, &[]);
         let fixture = Self { cluster, history: History::new(), tp: (TOPIC.to_owned(), 0) };
         fixture.move_to(&[1]);
         fixture.move_to(&[1, 2]);
         let cluster = &fixture.cluster;
         let history = &fixture.history;
         let workload = Workload { pause: 5 * MS..30 * MS, ..Workload::steady(&fixture.tp, "writer", Acks::All) };
-        let kafka = KafkaClient::new("writer", &cluster.hosts());
-        cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+        cluster.spawn_producer(history, workload);
         fixture.wait_for_writes();
         fixture
     }
@@ -152,13 +149,13 @@ impl Fixture {
         let tp = self.tp.clone();
         let target = target.map(<[i32]>::to_vec);
         let requesting = async move { kafka.reassign(&tp, target).await };
-        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, requesting).expect("request timed out")
+        self.cluster.run_client(MINUTE, requesting).expect("request timed out")
     }
 
     fn set_ack_mode(&self, mode: &'static str) {
         let kafka = KafkaClient::new("admin", &self.cluster.hosts()[..1]);
         let altering = async move { kafka.alter_topic(TOPIC, "remote.wal.ack", mode).await };
-        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, altering).expect("request timed out");
+        self.cluster.run_client(MINUTE, altering).expect("request timed out");
     }
 
     fn move_to(&self, target: &[i32]) {
@@ -306,9 +303,7 @@ fn topic_can_be_deleted_during_a_move() {
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.brokers[2].machine.disk().slow(SECOND / 10);
     assert_eq!(fixture.request(Some(&[3])), ErrorCode::None);
-    let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
-    let deleting = async move { kafka.delete_topic(TOPIC).await };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, deleting).expect("deletion timed out");
+    fixture.cluster.delete_topic(TOPIC);
     fixture.cluster.heal();
     fixture.cluster.world.run_for(2 * SECOND);
     assert_eq!(ongoing(&fixture.cluster), []);

@@ -1,6 +1,5 @@
 //! Placement of partitions on shards, and moves between them.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::{Crash, sample_seeds};
@@ -15,7 +14,7 @@ use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::tests::log::log_dirs::acknowledged;
 use crate::workloads::consumer::{Consumer, FetchSource};
-use crate::workloads::producer::{self, Workload};
+use crate::workloads::producer::Workload;
 use crate::workloads::shard_moves::request_move;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -27,7 +26,7 @@ fn try_move(cluster: &Cluster, broker: usize, tp: &TopicPartition, shard: i32) -
     let id = cluster.brokers[broker].id;
     let tp = tp.clone();
     let moving = async move { request_move(&kafka, id, tp, shard).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, moving).expect("request timed out").expect("no response")
+    cluster.run_client(MINUTE, moving).expect("request timed out").expect("no response")
 }
 
 /// Moves a partition to the other of two shards, and returns the pause.
@@ -47,7 +46,7 @@ fn placement(cluster: &Cluster, broker: usize, topic: &str) -> Vec<PlacedPartiti
         kafka.refresh(&[]).await.expect("metadata should be available");
         kafka.peer(id).expect("the broker is listed").call(&request, 0, MINUTE).await
     };
-    let response = cluster.world.block_on(&cluster.client_machine, MINUTE, describing).expect("request timed out");
+    let response = cluster.run_client(MINUTE, describing).expect("request timed out");
     response.expect("the broker should respond").partitions
 }
 
@@ -64,14 +63,9 @@ fn start(seed: u64, spec: ClusterSpec, partitions: i32, configs: &'static [(&str
     let replicas = cluster.brokers.len();
     let replicas = i16::try_from(replicas).expect("value fits the target type");
     let creating = async move { kafka.create_topic(TOPIC, partitions, replicas, configs).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
     cluster.world.run_for(SECOND / 2);
     cluster
-}
-
-fn produce(cluster: &Cluster, history: &Rc<History>, workload: Workload) {
-    let kafka = KafkaClient::new(&workload.writer, &cluster.hosts());
-    cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
 }
 
 fn partition(index: i32) -> TopicPartition {
@@ -100,8 +94,8 @@ fn moves_under_load_pause_briefly_and_fail_no_request() {
         let mut cluster = start(seed, ClusterSpec::default(), 1, configs);
         let history = History::new();
         let tp = partition(0);
-        produce(&cluster, &history, Workload { in_flight: 5, ..Workload::steady(&tp, "all", Acks::All) });
-        produce(&cluster, &history, Workload { in_flight: 5, ..Workload::steady(&tp, "leader", Acks::Leader) });
+        cluster.spawn_producer(&history, Workload { in_flight: 5, ..Workload::steady(&tp, "all", Acks::All) });
+        cluster.spawn_producer(&history, Workload { in_flight: 5, ..Workload::steady(&tp, "leader", Acks::Leader) });
         let kafka = KafkaClient::new("reader", &cluster.hosts());
         let consumer = Consumer::new(kafka, history.clone(), &tp, FetchSource::Leader);
         cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
@@ -139,7 +133,7 @@ fn crash_at_any_step_of_a_move_loses_nothing() {
         let mut cluster = start(seed, ClusterSpec { brokers: 1, ..ClusterSpec::default() }, 1, configs);
         let history = History::new();
         let tp = partition(0);
-        produce(&cluster, &history, Workload::steady(&tp, "writer", Acks::All));
+        cluster.spawn_producer(&history, Workload::steady(&tp, "writer", Acks::All));
         for operations in 1.. {
             assert!(operations < 200, "seed {seed}: the move should complete");
             let before = acknowledged(&history, &tp);
@@ -181,7 +175,7 @@ fn balancer_evens_out_hot_partitions_that_share_a_shard() {
             let records = 3..4;
             let value_bytes = 3000..3001;
             let pause = SECOND / 100..SECOND / 99;
-            produce(&cluster, &history, Workload { records, value_bytes, pause, ..steady });
+            cluster.spawn_producer(&history, Workload { records, value_bytes, pause, ..steady });
         }
         cluster.world.run_for(2 * SECOND);
         let moved = hot.iter().filter(|tp| shard_of(&cluster, 0, tp) == 1).count();
@@ -201,7 +195,7 @@ fn move_that_cannot_drain_is_abandoned_and_invalid_moves_are_rejected() {
     assert_eq!([code(&tp, 2), code(&tp, -1)], [ErrorCode::InvalidRequest; 2]);
     assert_eq!([code(&partition(1), 0), code(&("none".to_owned(), 0), 0)], [ErrorCode::UnknownTopicOrPartition; 2]);
 
-    produce(&cluster, &history, Workload::steady(&tp, "writer", Acks::All));
+    cluster.spawn_producer(&history, Workload::steady(&tp, "writer", Acks::All));
     let leader = checks::leader_of(&cluster, &tp);
     let shard = shard_of(&cluster, leader, &tp);
     cluster.brokers[leader].machine.disk().slow(2 * SECOND);

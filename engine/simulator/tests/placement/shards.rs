@@ -27,9 +27,7 @@ fn ms(ms: u64) -> Duration {
 /// Starts two brokers with four shards each, and creates a topic that both of them replicate.
 fn start(seed: u64, adjust_config: Option<fn(&mut BrokerConfig)>) -> (Cluster, Vec<TopicPartition>) {
     let cluster = Cluster::started(seed, &ClusterSpec { shards: 4, adjust_config, ..ClusterSpec::default() });
-    let admin = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { admin.create_topic("orders", PARTITIONS, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.client_machine, ms(60_000), creating).expect("topic creation timed out");
+    cluster.create_topic("orders", PARTITIONS, 2, &[("min.insync.replicas", "2")]);
     let partitions: Vec<_> = (0..PARTITIONS).map(|partition| ("orders".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     (cluster, partitions)
@@ -87,7 +85,7 @@ fn metrics_attribute_traffic_to_the_shard_of_the_connection_and_memory_to_the_ow
     let [admin, kafka] = ["admin", "writer"].map(|name| KafkaClient::new(name, &cluster.hosts()));
     // A single replica causes no fetches by followers.
     let creating = async move { admin.create_topic("single", 1, 1, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, ms(60_000), creating).expect("topic creation timed out");
+    cluster.run_client(ms(60_000), creating).expect("topic creation timed out");
     cluster.world.run_for(ms(2000));
     let writing = async move {
         kafka.refresh(&["single"]).await.expect("metadata should be available");
@@ -102,7 +100,7 @@ fn metrics_attribute_traffic_to_the_shard_of_the_connection_and_memory_to_the_ow
         sakia_io::sleep(ms(1100)).await;
         leader
     };
-    let leader = cluster.world.block_on(&cluster.client_machine, ms(60_000), writing).expect("the writes timed out");
+    let leader = cluster.run_client(ms(60_000), writing).expect("the writes timed out");
     let broker = cluster.brokers.iter().find(|broker| broker.id == leader).expect("the leader is a broker");
     let by_shard = |name: &str, label: &str| {
         [0, 1, 2, 3].map(|shard| broker.metric(&format!("sakia_shard_{name}"), &format!("shard=\"{shard}\"{label}")))
@@ -178,7 +176,7 @@ fn restarted_follower_shares_gets_between_its_fetch_sessions() {
     let admin = KafkaClient::new("admin", &cluster.hosts());
     let configs = &[("remote.wal.ack", "object")];
     let creating = async move { admin.create_assigned_topic("orders", vec![vec![1, 2]; 24], configs).await };
-    cluster.world.block_on(&cluster.client_machine, ms(60_000), creating).expect("topic creation timed out");
+    cluster.run_client(ms(60_000), creating).expect("topic creation timed out");
     let partitions: Vec<_> = (0..24).map(|partition| ("orders".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     cluster.crash_broker(1, Crash::Kill);

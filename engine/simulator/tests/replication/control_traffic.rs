@@ -50,7 +50,7 @@ fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
     let cluster = Cluster::started(51, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(TOPIC, PARTITIONS, 2, &[]).await };
-    let created = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(60), creating);
+    let created = cluster.run_client(Duration::from_secs(60), creating);
     created.expect("topic creation timed out");
     let led = || cluster.metric("kafka_server_replicamanager_leadercount", "");
     let all_led = cluster.poll_until(Duration::from_secs(60), || led() >= u64::from(PARTITIONS.unsigned_abs()));
@@ -82,9 +82,7 @@ fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
 #[test]
 fn follower_that_keeps_up_directly_needs_one_fetch_per_request() {
     let cluster = Cluster::started(52, &ClusterSpec::default());
-    let admin = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { admin.create_topic(TOPIC, 12, 2, &[("remote.wal.storage.enable", "false")]).await };
-    cluster.world.block_on(&cluster.client_machine, Duration::from_secs(60), creating).expect("creation timed out");
+    cluster.create_topic(TOPIC, 12, 2, &[("remote.wal.storage.enable", "false")]);
     cluster.world.run_for(Duration::from_secs(2));
     // Each request arrives before the leader would send the new high watermark by itself.
     let kafka = KafkaClient::new("writer", &cluster.hosts());

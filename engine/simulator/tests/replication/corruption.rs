@@ -53,7 +53,7 @@ fn corrupt_stored_objects_trigger_fallback() {
             run.cluster.corrupted.insert(key.clone());
             let bucket = run.cluster.bucket.clone();
             let bytes = flip_bit(&bytes, at, &mut random);
-            let written = run.cluster.world.block_on(&run.cluster.client_machine, INTERVAL, async move {
+            let written = run.cluster.run_client(INTERVAL, async move {
                 bucket.overwrite(&key, bytes);
             });
             written.expect("task should complete immediately");

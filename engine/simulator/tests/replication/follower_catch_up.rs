@@ -49,7 +49,7 @@ impl Fixture {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let count = i32::try_from(PAUSES_MS.len()).expect("value fits the target type");
         let creating = async move { kafka.create_topic("behind", count, 2, &[]).await };
-        cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+        cluster.run_client(TIMEOUT, creating).expect("topic creation timed out");
         let partitions: Vec<TopicPartition> = (0..count).map(|partition| ("behind".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         let history = History::new();
@@ -138,9 +138,7 @@ fn catch_up_of_hundreds_of_partitions_uses_only_remote_wal() {
     // This index fits 7,700 uncompacted slice entries, which is 38 objects with a slice of every active partition.
     let configs = vec![("pool.wal.index", (1 << 20).to_string())];
     let cluster = Cluster::started(72, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic(control_traffic::TOPIC, 400, 2, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    cluster.create_topic(control_traffic::TOPIC, 400, 2, &[]);
     let partitions: Vec<TopicPartition> =
         (0..400).map(|partition| (control_traffic::TOPIC.to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);

@@ -38,7 +38,7 @@ fn with_mirrored_topic(test: impl AsyncFnOnce(&KafkaClient) + 'static) -> Cluste
         retry(&kafka, async || heartbeat(&kafka).await).await;
         test(&kafka).await;
     };
-    cluster.world.block_on(&cluster.client_machine, Duration::from_secs(60), testing).expect("the test timed out");
+    cluster.run_client(Duration::from_secs(60), testing).expect("the test timed out");
     cluster
 }
 

@@ -31,9 +31,7 @@ struct Fixture {
 impl Fixture {
     fn new(seed: u64, spec: ClusterSpec) -> Self {
         let cluster = Cluster::started(seed, &ClusterSpec { read_replicas: 1, ..spec });
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move { kafka.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]);
         let partitions: Vec<TopicPartition> = (0..4).map(|partition| ("steady".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         Self { cluster, history: History::new(), partitions, consumers: Vec::new() }

@@ -23,7 +23,6 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -55,7 +54,7 @@ impl Fixture {
     fn run<T: 'static>(&self, broker: usize, action: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
         let kafka = KafkaClient::new("tool", &self.cluster.hosts()[broker - 1..broker]);
         let running = async move { action(kafka).await };
-        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, running).expect("request timed out")
+        self.cluster.run_client(MINUTE, running).expect("request timed out")
     }
 
     /// Produces [`RECORDS`] records, and gives the followers time to learn the high watermark.
@@ -64,8 +63,7 @@ impl Fixture {
         let history = History::new();
         let steady = Workload::steady(&(TOPIC.to_owned(), 0), "writer", acks);
         let workload = Workload { records_max: RECORDS.unsigned_abs(), records: 10..11, ..steady };
-        let kafka = KafkaClient::new("writer", &cluster.hosts());
-        cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+        cluster.spawn_producer(&history, workload);
         cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
         cluster.world.run_for(Duration::from_secs(2));
     }

@@ -34,7 +34,7 @@ impl Fixture {
         let tp: TopicPartition = ("uneven".to_owned(), 0);
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let creating = async move { kafka.create_topic("uneven", 1, 3, &[]).await };
-        cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+        cluster.run_client(TIMEOUT, creating).expect("topic creation timed out");
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         Self { cluster, tp }
     }
@@ -44,11 +44,7 @@ impl Fixture {
         let kafka = KafkaClient::new("asking", &self.cluster.hosts());
         let topic = self.tp.0.clone();
         let request = async move { kafka.partition(&topic, 0).await.expect("metadata should be available").1 };
-        let view = self
-            .cluster
-            .world
-            .block_on(&self.cluster.client_machine, TIMEOUT, request)
-            .expect("request should complete");
+        let view = self.cluster.run_client(TIMEOUT, request).expect("request should complete");
         assert_eq!(view.leader, Some(view.replicas[0]));
         let number = |id: i32| {
             self.cluster.brokers.iter().position(|node| node.id == id).expect("broker should belong to the cluster")
@@ -79,10 +75,7 @@ impl Fixture {
                 );
             }
         };
-        self.cluster
-            .world
-            .block_on(&self.cluster.client_machine, TIMEOUT, writing)
-            .expect("all records should be acknowledged");
+        self.cluster.run_client(TIMEOUT, writing).expect("all records should be acknowledged");
     }
 
     fn wait_for_end(&self, broker: usize, end: i64) {
@@ -112,11 +105,7 @@ impl Fixture {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        let id = self
-            .cluster
-            .world
-            .block_on(&self.cluster.client_machine, TIMEOUT, waiting)
-            .expect("another broker should become leader");
+        let id = self.cluster.run_client(TIMEOUT, waiting).expect("another broker should become leader");
         self.cluster.brokers.iter().position(|node| node.id == id).expect("broker should belong to the cluster")
     }
 }
@@ -158,11 +147,7 @@ fn lose_the_leader(seed: u64, elected_end: i64) {
     }
     let kafka = KafkaClient::new("asking", &fixture.cluster.hosts());
     let request = async move { kafka.committed_log("uneven", 0).await.expect("leader should respond") };
-    let log = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, TIMEOUT, request)
-        .expect("request should complete");
+    let log = fixture.cluster.run_client(TIMEOUT, request).expect("request should complete");
     let ends: Vec<i64> = log.epochs.iter().map(|(_, end)| end.get()).collect();
     assert!(
         ends.starts_with(&[elected_end]) && ends.ends_with(&[end]),

@@ -79,7 +79,7 @@ pub fn add_users_listener(node: &mut Node) {
 pub fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
     let admin = KafkaClient::new("admin", &cluster.hosts());
     let client = async move { client(admin).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE * 2, client).expect("the client timed out")
+    cluster.run_client(MINUTE * 2, client).expect("the client timed out")
 }
 
 /// Starts one broker with the topics `orders` and `payroll`.

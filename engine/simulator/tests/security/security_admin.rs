@@ -134,7 +134,7 @@ fn start(spec: &ClusterSpec) -> Cluster {
 }
 
 fn run<T: 'static>(cluster: &Cluster, client: impl Future<Output = T> + 'static) -> T {
-    cluster.world.block_on(&cluster.client_machine, 2 * MINUTE, client).expect("the client timed out")
+    cluster.run_client(2 * MINUTE, client).expect("the client timed out")
 }
 
 async fn connect(user: &str, (host, port): (&str, u16)) -> PeerClient {

@@ -89,7 +89,7 @@ fn replicate_and_fail_over() -> u64 {
         }
         admin.create_topic("orders", 1, 2, &[("remote.wal.storage.enable", "false")]).await;
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, create).expect("the cluster should start");
+    cluster.run_client(MINUTE, create).expect("the cluster should start");
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let workload = Workload::steady(&tp, "w0", Acks::All);
     let writer = producer::run(KafkaClient::new("w0", &hosts), history.clone(), workload, cluster.world.random());

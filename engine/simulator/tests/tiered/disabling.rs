@@ -82,7 +82,7 @@ impl UnevenReplicas {
         let tp = tp.clone();
         let replicas = brokers.iter().map(|broker| cluster.brokers[*broker].id).collect();
         let reassigning = async move { kafka.reassign(&tp, Some(replicas)).await };
-        let code = cluster.world.block_on(&cluster.client_machine, 10 * SECOND, reassigning);
+        let code = cluster.run_client(10 * SECOND, reassigning);
         assert_eq!(code.expect("the controller responds"), ErrorCode::None);
     }
 
@@ -240,7 +240,7 @@ fn topic_that_is_no_longer_tiered_deletes_records_like_any_other() {
             kafka.refresh(&["cold"]).await?;
             kafka.delete_records(&tp, 10).await
         };
-        fixture.cluster.world.block_on(&fixture.cluster.client_machine, 10 * SECOND, deleting).unwrap().unwrap();
+        fixture.cluster.run_client(10 * SECOND, deleting).unwrap().unwrap();
         assert_eq!(fixture.offset(EARLIEST), 10);
 
         fixture.alter("retention.bytes", "40000");

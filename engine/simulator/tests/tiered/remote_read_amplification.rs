@@ -61,10 +61,10 @@ impl Topic {
             ];
             admin.create_topic("cold", self.partitions, 1, &configs).await;
         };
-        cluster.world.block_on(&cluster.client_machine, HOUR, creating).expect("the topic is created in time");
+        cluster.run_client(HOUR, creating).expect("the topic is created in time");
         checks::wait_full_isr(&cluster, &(0..self.partitions).map(|it| ("cold".to_owned(), it)).collect::<Vec<_>>());
         let filling = self.fill(KafkaClient::new("writer", &cluster.hosts()));
-        cluster.world.block_on(&cluster.client_machine, HOUR, filling).expect("the topic is filled in time");
+        cluster.run_client(HOUR, filling).expect("the topic is filled in time");
         cluster.tier.change_faults(|faults| faults.extra_latency = Duration::from_millis(30));
         cluster
     }
@@ -212,7 +212,7 @@ fn check(name: &str, cluster: &Cluster, topic: Topic, readers: Vec<Reader>, byte
         }
         now() - started_at
     };
-    let elapsed = cluster.world.block_on(&cluster.client_machine, HOUR, reading).expect("the readers finish in time");
+    let elapsed = cluster.run_client(HOUR, reading).expect("the readers finish in time");
     // The last downloads complete, and what the readers have left in the cache gives way to those of the next check.
     cluster.world.run_for(10 * SECOND);
 

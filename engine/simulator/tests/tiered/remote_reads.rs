@@ -96,7 +96,7 @@ fn remote_segment_index_cache_survives_restart() {
     let end = fixture.offset(EARLIEST_LOCAL);
     let read_all = |fixture: &Fixture| {
         let reading = consume(KafkaClient::new("reader", &fixture.cluster.hosts()), end);
-        fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
+        fixture.cluster.run_client(MINUTE, reading).expect("read timed out");
     };
     read_all(&fixture);
     fixture.cluster.world.run_for(SECOND);
@@ -159,7 +159,7 @@ fn remote_fetch_timeout_comes_from_broker_config_not_client() {
     fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Down);
     for max_wait_ms in [0, 10_000] {
         let request = fetch_together(KafkaClient::new("reader", &fixture.cluster.hosts()), "cold", max_wait_ms);
-        let completed = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, request);
+        let completed = fixture.cluster.run_client(MINUTE, request);
         let (bytes, elapsed) = completed.expect("request should complete");
         assert_eq!(bytes, [0]);
         assert!((490..550).contains(&elapsed.as_millis()), "the fetch took {elapsed:?} with max_wait_ms={max_wait_ms}");
@@ -172,7 +172,7 @@ fn cached_remote_read_does_not_wait_for_min_bytes() {
     fixture.wait_for_local_start(100);
     for _ in 0..2 {
         let request = fetch_together(KafkaClient::new("reader", &fixture.cluster.hosts()), "cold", 10_000);
-        let completed = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, request);
+        let completed = fixture.cluster.run_client(MINUTE, request);
         let (bytes, elapsed) = completed.expect("request should complete");
         assert!(bytes[0] > 0 && elapsed < SECOND, "{bytes:?} bytes after {elapsed:?}");
     }
@@ -182,13 +182,7 @@ fn cached_remote_read_does_not_wait_for_min_bytes() {
 #[test]
 fn fetch_returns_local_partitions_while_tiered_storage_is_down() {
     let fixture = Fixture::new(2, 2, &[]);
-    let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
-    let creating = async move { kafka.create_topic("warm", 4, 2, &[]).await };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, creating)
-        .expect("topic creation timed out");
+    fixture.cluster.create_topic("warm", 4, 2, &[]);
     let partitions: Vec<TopicPartition> = (0..4).map(|partition| ("warm".to_owned(), partition)).collect();
     checks::wait_full_isr(&fixture.cluster, &partitions);
     partitions.iter().for_each(|tp| fixture.write(tp));
@@ -198,11 +192,7 @@ fn fetch_returns_local_partitions_while_tiered_storage_is_down() {
     for bytes_min in [1, i32::MAX] {
         let request =
             fetch_topics(KafkaClient::new("reader", &fixture.cluster.hosts()), &["cold", "warm"], 500, bytes_min);
-        let (bytes, elapsed) = fixture
-            .cluster
-            .world
-            .block_on(&fixture.cluster.client_machine, MINUTE, request)
-            .expect("request should complete");
+        let (bytes, elapsed) = fixture.cluster.run_client(MINUTE, request).expect("request should complete");
         let (cold, warm) = bytes.split_first().expect("response should contain the requested partition");
         assert!(*cold == 0 && !warm.is_empty() && warm.iter().all(|bytes| *bytes > 0), "{bytes:?}");
         assert!(elapsed < SECOND, "{elapsed:?}");
@@ -283,24 +273,14 @@ fn timestamp_lookup_does_not_steal_wakeup_from_fetch_of_same_part() {
         .spawn_client(&fixture.cluster.client_machine, async move { kafka.offset("cold", 0, 0).await });
     fixture.cluster.world.run_for(SECOND / 2);
     let request = fetch_together(KafkaClient::new("reader", &fixture.cluster.hosts()), "cold", 500);
-    let (bytes, elapsed) = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, request)
-        .expect("request should complete");
+    let (bytes, elapsed) = fixture.cluster.run_client(MINUTE, request).expect("request should complete");
     assert!(bytes[0] > 0 && elapsed < 4 * SECOND, "{bytes:?} bytes after {elapsed:?}");
 }
 
 #[test]
 fn partitions_of_one_fetch_are_read_concurrently() {
     let mut fixture = Fixture::with_replicas(1, 2, 2, &[], &[("remote.fetch.max.wait.ms", "10000")]);
-    let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
-    let creating = async move { kafka.create_topic("wide", 6, 2, TIERED_TOPIC_CONFIGS).await };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, creating)
-        .expect("topic creation timed out");
+    fixture.cluster.create_topic("wide", 6, 2, TIERED_TOPIC_CONFIGS);
     let partitions: Vec<TopicPartition> = (0..6).map(|partition| ("wide".to_owned(), partition)).collect();
     checks::wait_full_isr(&fixture.cluster, &partitions);
     partitions.iter().for_each(|tp| fixture.write(tp));
@@ -311,11 +291,7 @@ fn partitions_of_one_fetch_are_read_concurrently() {
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.tier.change_faults(|faults| faults.extra_latency = SECOND);
     let request = fetch_together(KafkaClient::new("reader", &fixture.cluster.hosts()), "wide", 500);
-    let (bytes, elapsed) = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, request)
-        .expect("request should complete");
+    let (bytes, elapsed) = fixture.cluster.run_client(MINUTE, request).expect("request should complete");
     assert!(bytes.len() > 2 && bytes.iter().all(|bytes| *bytes > 0), "{bytes:?}");
     // Each partition needs two sequential GETs: the segment index and the first part.
     assert!(elapsed < 3 * SECOND, "{} partitions take {elapsed:?}", bytes.len());

@@ -116,7 +116,7 @@ impl Fixture {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let replicas = i16::try_from(replicas).expect("value fits the target type");
         let creating = async move { kafka.create_topic("cold", 1, replicas, &configs).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let tp = ("cold".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         Self { cluster, history: History::new(), tp }
@@ -128,9 +128,7 @@ impl Fixture {
     }
 
     pub fn start_producer(&self, workload: Workload) {
-        let kafka = KafkaClient::new(&workload.writer, &self.cluster.hosts());
-        let running = producer::run(kafka, self.history.clone(), workload, self.cluster.world.random());
-        self.cluster.spawn_awaited(&self.history, running);
+        self.cluster.spawn_producer(&self.history, workload);
     }
 
     /// Returns the leader's ListOffsets result for `timestamp`.
@@ -148,10 +146,7 @@ impl Fixture {
         let kafka = KafkaClient::new("again", &self.cluster.hosts());
         let records = records.clone();
         let sending = async move { kafka.send("cold", &records).await };
-        self.cluster
-            .world
-            .block_on(&self.cluster.client_machine, MINUTE, sending)
-            .expect("partition should have a leader")
+        self.cluster.run_client(MINUTE, sending).expect("partition should have a leader")
     }
 
     /// Waits until the leader's local log start offset exceeds `above`.
@@ -206,13 +201,11 @@ impl Fixture {
         let kafka = KafkaClient::new("altering", &self.cluster.hosts());
         let topic = self.tp.0.clone();
         let altering = async move { kafka.change_topic_config(&topic, name, value).await };
-        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, altering).expect("config change timed out");
+        self.cluster.run_client(MINUTE, altering).expect("config change timed out");
     }
 
     pub fn delete_topic(&self) {
-        let kafka = KafkaClient::new("admin", &self.cluster.hosts());
-        let deleting = async move { kafka.delete_topic("cold").await };
-        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+        self.cluster.delete_topic("cold");
     }
 
     /// Waits until tiered storage is empty.
@@ -251,7 +244,7 @@ impl Fixture {
     pub fn events(&self) -> Vec<Vec<RemoteLogEvent>> {
         let kafka = KafkaClient::new("auditor", &self.cluster.hosts());
         let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-        let logs = self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, reading).expect("read timed out");
+        let logs = self.cluster.run_client(MINUTE, reading).expect("read timed out");
         let event = |(_, value): (_, Vec<u8>)| decode(&value.into()).expect("metadata event should be valid").1;
         logs.into_iter().map(|log| log.into_iter().map(event).collect()).collect()
     }
@@ -361,9 +354,7 @@ fn tiered_offsets_are_unavailable_until_metadata_is_loaded() {
     let before = specials.map(|special| fixture.offset(special));
     let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
     // Without eligible leader replicas, only the broker that dies last may lead the metadata topic.
-    let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
-    let altering = async move { kafka.alter_topic(TIER_METADATA_TOPIC, "min.insync.replicas", "1").await };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, altering).expect("the config is accepted");
+    fixture.cluster.alter_topic(TIER_METADATA_TOPIC, "min.insync.replicas", "1");
     for broker in [leader, 1 - leader] {
         fixture.cluster.crash_broker(broker, Crash::Kill);
         fixture.cluster.world.run_for(3 * SECOND);
@@ -373,11 +364,7 @@ fn tiered_offsets_are_unavailable_until_metadata_is_loaded() {
     for special in specials {
         let kafka = KafkaClient::new("early", &[fixture.cluster.brokers[leader].machine.name()]);
         let request = async move { kafka.offset("cold", 0, special).await };
-        let response = fixture
-            .cluster
-            .world
-            .block_on(&fixture.cluster.client_machine, MINUTE, request)
-            .expect("request should complete");
+        let response = fixture.cluster.run_client(MINUTE, request).expect("request should complete");
         assert!(matches!(response, Err(ClientError::Code(ErrorCode::OffsetNotAvailable))), "{special}: {response:?}");
     }
     fixture.cluster.start_broker(1 - leader);
@@ -454,11 +441,7 @@ fn retry_of_tiered_batch_to_new_leader_is_deduplicated() {
             BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         producer::encode(builder, &[Bytes::from_static(b"again:0 value")])
     };
-    let records = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, encoding)
-        .expect("request should complete");
+    let records = fixture.cluster.run_client(MINUTE, encoding).expect("request should complete");
     let retained = fixture.send(&records);
     let (leader, follower) = fixture.leader_and_follower();
     fixture.cluster.crash_broker(follower, Crash::Kill);
@@ -550,11 +533,7 @@ fn local_timestamp_lookup_is_not_blocked_by_remote_lookups() {
     fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Down);
     fixture.cluster.world.run_for(SECOND);
     let request = async { wall_clock_ms() };
-    let recent_ms = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, SECOND, request)
-        .expect("task should complete immediately");
+    let recent_ms = fixture.cluster.run_client(SECOND, request).expect("task should complete immediately");
     fixture.cluster.world.run_for(SECOND);
     fixture.cluster.stop_clients(&fixture.history);
     for number in 0..8 {
@@ -658,11 +637,7 @@ fn orphaned_objects_are_deleted_by_object_store_age() {
     let store = fixture.cluster.tier.clone();
     let keys = [late.clone(), gone.clone()];
     let putting = async move { keys.iter().for_each(|key| store.overwrite(key, Bytes::from_static(b"left"))) };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, putting)
-        .expect("task should complete immediately");
+    fixture.cluster.run_client(MINUTE, putting).expect("task should complete immediately");
     let orphans_exist = |fixture: &Fixture| [&late, &gone].map(|key| fixture.cluster.tier.object(key).is_some());
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(
@@ -696,7 +671,7 @@ fn orphaned_objects_are_deleted_by_object_store_age() {
         }
         tier.age(Duration::from_hours(8 * 24));
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, aging).expect("this does not wait");
+    fixture.cluster.run_client(MINUTE, aging).expect("this does not wait");
     assert_eq!(rescan(&mut fixture), [false, false]);
     fixture.finish();
 }
@@ -792,11 +767,7 @@ fn copy_with_truncated_part_is_discarded() {
     let shorter = bytes.slice(..bytes.len() - 1);
     let truncated = part.clone();
     let corrupting = async move { tier.overwrite(&part, shorter) };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, SECOND, corrupting)
-        .expect("task should complete immediately");
+    fixture.cluster.run_client(SECOND, corrupting).expect("task should complete immediately");
     let ended = fixture.cluster.world.run_until(3 * MINUTE, |_| !fixture.cluster.tiered_objects().contains(&truncated));
     ended.expect("the failed copy should be deleted");
     fixture.wait_for_local_start(fixture.offset(LATEST));
@@ -1021,11 +992,7 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
         });
         kafka.send("quiet", batch.build().bytes()).await
     };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, writing)
-        .expect("all records should be acknowledged");
+    fixture.cluster.run_client(MINUTE, writing).expect("all records should be acknowledged");
     fixture.cluster.world.run_for(30 * SECOND);
     let written = fixture.cluster.metric("sakia_wal_objects_total", "");
     let kept = count_sequenced_objects(&fixture.cluster);

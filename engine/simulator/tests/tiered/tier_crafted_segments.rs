@@ -206,11 +206,7 @@ fn read_committed_filters_aborted_records_in_tiered_storage() {
     let epoch = view(&fixture).1;
     let offsets: Vec<i64> = (0..plain).collect();
     let now = async { wall_clock_ms() };
-    let now_ms = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, SECOND, now)
-        .expect("task should complete immediately");
+    let now_ms = fixture.cluster.run_client(SECOND, now).expect("task should complete immediately");
     let committed = offsets.clone();
     let written = offsets;
     let mut log = TxnLogBuilder { now_ms, epoch, next: plain, segments: Vec::new(), committed, written };
@@ -253,7 +249,7 @@ fn read_committed_filters_aborted_records_in_tiered_storage() {
     let before = fixture.cluster.tier.ledger();
     let read_from = |from: i64, isolation| {
         let reading = read(KafkaClient::new("reader", &fixture.cluster.hosts()), from, log.next, isolation);
-        fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out")
+        fixture.cluster.run_client(MINUTE, reading).expect("read timed out")
     };
     assert_eq!(log.committed.len() - offsets_below(&log.committed, plain), 500);
     assert_eq!(read_from(0, READ_COMMITTED), log.committed);
@@ -286,8 +282,7 @@ fn check_stable(fixture: &Fixture, log: &TxnLogBuilder, stable: i64) {
             latest,
         )
     };
-    let (found, at_stable, latest) =
-        fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
+    let (found, at_stable, latest) = fixture.cluster.run_client(MINUTE, reading).expect("read timed out");
     assert_eq!(found, log.committed[offsets_below(&log.committed, from)..offsets_below(&log.committed, stable)]);
     assert_eq!((at_stable.last_stable_offset, latest, at_stable.high_watermark), (stable, stable, log.next));
     assert!(at_stable.records.unwrap_or_default().is_empty());
@@ -312,11 +307,7 @@ fn offsets_below(offsets: &[i64], bound: i64) -> usize {
 fn view(fixture: &Fixture) -> (Uuid, LeaderEpoch) {
     let kafka = KafkaClient::new("asking", &fixture.cluster.hosts());
     let asking = async move { kafka.partition("cold", 0).await.expect("metadata should be available") };
-    let (id, view) = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, asking)
-        .expect("request should complete");
+    let (id, view) = fixture.cluster.run_client(MINUTE, asking).expect("request should complete");
     (id, LeaderEpoch::new(view.leader_epoch))
 }
 
@@ -384,11 +375,7 @@ fn publish(
                 .expect("event should be accepted");
         }
     };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, publishing)
-        .expect("metadata write timed out");
+    fixture.cluster.run_client(MINUTE, publishing).expect("metadata write timed out");
     gap
 }
 
@@ -425,11 +412,7 @@ fn fetch_skips_offset_gap_at_end_of_remote_segment() {
         let store = tier.clone();
         let changed = [(key, encoded), (part, remaining)];
         let changing = async move { changed.into_iter().for_each(|(key, bytes)| store.overwrite(&key, bytes)) };
-        fixture
-            .cluster
-            .world
-            .block_on(&fixture.cluster.client_machine, MINUTE, changing)
-            .expect("task should complete immediately");
+        fixture.cluster.run_client(MINUTE, changing).expect("task should complete immediately");
         let next = whole.parts[0].next;
         let change = whole.epochs.iter().find(|(epoch, start)| *epoch > first && whole.base < *start && *start < next);
         let Some((epoch, change)) = change.copied() else {
@@ -477,7 +460,7 @@ fn fetch_skips_offset_gap_at_end_of_remote_segment() {
             }
         }
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, 10 * MINUTE, reading).expect("read timed out");
+    fixture.cluster.run_client(10 * MINUTE, reading).expect("read timed out");
 
     fixture.alter("retention.bytes", "60000");
     fixture.cluster.world.run_for(10 * SECOND);

@@ -33,8 +33,7 @@ const SINGLE_METADATA_REPLICA: [(&str, &str); 2] =
 fn index(fixture: &Fixture) -> (EventPartition, SegmentCatalog) {
     let kafka = KafkaClient::new("auditor", &fixture.cluster.hosts());
     let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-    let events =
-        fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
+    let events = fixture.cluster.run_client(MINUTE, reading).expect("read timed out");
     let mut index = SegmentCatalog::default();
     let mut of = None;
     for ((_, value), at) in events.into_iter().flatten().zip(0..) {
@@ -63,11 +62,7 @@ fn discard_segment(fixture: &Fixture, subject: EventPartition, segment: &RemoteS
         let response = leader.call(&request, 9, MINUTE).await.expect("leader should respond");
         assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
     };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, publishing)
-        .expect("metadata write timed out");
+    fixture.cluster.run_client(MINUTE, publishing).expect("metadata write timed out");
 }
 
 /// Returns the base offset of the first batch that a fetch at `offset` receives. A non-empty `zone` may redirect the
@@ -96,11 +91,7 @@ fn next_batch(fixture: &Fixture, offset: i64, zone: &str) -> i64 {
             }
         }
     };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, reading)
-        .expect("a later batch should exist")
+    fixture.cluster.run_client(MINUTE, reading).expect("a later batch should exist")
 }
 
 #[test]
@@ -276,7 +267,7 @@ fn gap_that_the_store_cannot_fill_is_an_error() {
         let found = kafka.offset("cold", 0, wall_clock_ms()).await;
         assert!(matches!(found, Err(ClientError::Code(ErrorCode::KafkaStorageError))), "{found:?}");
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
+    fixture.cluster.run_client(MINUTE, reading).expect("read timed out");
 }
 
 /// Returns a cluster whose leader has failed to read a segment that is missing from the store.
@@ -295,7 +286,7 @@ fn with_missing_object() -> Fixture {
         let leader = view.leader.expect("the partition should have a leader");
         while kafka.fetch(leader, read()).await.expect("request should complete").error_code == 0 {}
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("no read failed");
+    fixture.cluster.run_client(MINUTE, reading).expect("no read failed");
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(partitions_with_gaps(&fixture), 1);
     fixture
@@ -374,7 +365,7 @@ fn readers_of_the_metadata_topic_are_not_redirected() {
             let leader = view.leader.expect("partition should have a leader");
             kafka.fetch(leader, read).await.expect("request should complete").preferred_read_replica
         };
-        assert_eq!(fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).ok(), Some(-1));
+        assert_eq!(fixture.cluster.run_client(MINUTE, reading).ok(), Some(-1));
     }
 }
 
@@ -391,7 +382,7 @@ fn copying_continues_after_restart_when_oldest_events_are_deleted() {
         kafka.alter_topic(TIER_METADATA_TOPIC, "internal.segment.bytes", "2000").await;
         kafka.alter_topic(TIER_METADATA_TOPIC, "retention.bytes", "1").await;
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, deleting).expect("config change timed out");
+    fixture.cluster.run_client(MINUTE, deleting).expect("config change timed out");
     fixture.cluster.world.run_for(20 * SECOND);
     let kafka = KafkaClient::new("asking", &fixture.cluster.hosts());
     let request = async move {
@@ -401,11 +392,7 @@ fn copying_continues_after_restart_when_oldest_events_are_deleted() {
         }
         starts
     };
-    let starts = fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, request)
-        .expect("partition should have a leader");
+    let starts = fixture.cluster.run_client(MINUTE, request).expect("partition should have a leader");
     assert!(starts.iter().any(|start| *start > 0), "retention should have deleted events: {starts:?}");
     for broker in 0..2 {
         fixture.cluster.crash_broker(broker, Crash::Kill);

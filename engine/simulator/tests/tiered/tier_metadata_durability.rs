@@ -10,13 +10,11 @@ use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use crate::checkers::checks;
-use crate::harness::client::KafkaClient;
 use crate::tests::log::volumes::accept_loss;
 use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier::Fixture;
 
 const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// Starts a cluster with a replica of the metadata topic on every broker, and a tiered topic with one replica and
 /// `remote.wal.ack=object`. Returns once segments have been tiered.
@@ -66,9 +64,7 @@ fn records_survive_disk_loss_of_last_in_sync_metadata_replica() {
 #[test]
 fn topic_config_cannot_lower_metadata_durability() {
     let fixture = start_with_object_acks(1, "2");
-    let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
-    let altering = async move { kafka.alter_topic(TIER_METADATA_TOPIC, "min.insync.replicas", "1").await };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, altering).expect("the config is accepted");
+    fixture.cluster.alter_topic(TIER_METADATA_TOPIC, "min.insync.replicas", "1");
     assert_records_survive_disk_loss(fixture, 1, accept_metadata_loss);
 }
 

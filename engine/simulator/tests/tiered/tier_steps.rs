@@ -139,11 +139,7 @@ fn close_segment(fixture: &Fixture) {
             history.on_ack(&tp, offset, &values, Acks::All);
         }
     };
-    fixture
-        .cluster
-        .world
-        .block_on(&fixture.cluster.client_machine, MINUTE, writing)
-        .expect("partition should have a leader");
+    fixture.cluster.run_client(MINUTE, writing).expect("partition should have a leader");
 }
 
 /// Closes a segment and runs until the leader has completed `step`, but before the next step has any effect.

@@ -45,7 +45,7 @@ fn idle_cluster_restarts_after_a_rule_has_expired_everything_older_than_a_day() 
         cluster.world.run_for(15 * SECOND);
         let buckets = buckets.clone();
         let expiring = async move { buckets.iter().for_each(|bucket| bucket.expire(DAY)) };
-        cluster.world.block_on(&cluster.client_machine, SECOND, expiring).expect("this does not wait");
+        cluster.run_client(SECOND, expiring).expect("this does not wait");
     }
     for part in ["/owners/", "/label", "/checkpoint-", "/metadata/"] {
         assert!(has_key(&cluster.bucket, part), "{part} has expired: {:?}", cluster.bucket.keys());

@@ -49,7 +49,7 @@ impl Fixture {
         let replicas = replicas.iter().map(|ids| ids.to_vec());
         let replicas: Vec<Vec<i32>> = replicas.collect();
         let creating = async move { kafka.create_assigned_topic(TOPIC, replicas, topic_configs).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let all: Vec<TopicPartition> = (0..partitions).map(|partition| (TOPIC.to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &all);
         cluster.world.run_for(SECOND);
@@ -71,7 +71,7 @@ impl Fixture {
     fn start_producer(&self, value_bytes: usize, per_second: u32) -> f64 {
         let value = Bytes::from(vec![7; value_bytes]);
         let encoding = async move { producer::encode(BatchBuilder::new(Compression::None), &[value]) };
-        let records = self.cluster.world.block_on(&self.cluster.client_machine, SECOND, encoding).expect("no I/O");
+        let records = self.cluster.run_client(SECOND, encoding).expect("no I/O");
         let kafka = KafkaClient::new("writer", &self.cluster.hosts());
         let partitions = self.partitions;
         let batch_bytes = records.len() as f64;
@@ -248,9 +248,7 @@ fn advice_to_enable_adaptive_replication_ends_when_it_is_followed() {
     let is_advised = |bill: Bill| bill.advice().concat().contains("remote.wal.adaptive.enable=true");
     assert!(is_advised(fixture.produce(1000)));
     let cluster = &fixture.cluster;
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let altering = async move { kafka.alter_topic(TOPIC, "remote.wal.adaptive.enable", "true").await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, altering).expect("the config change timed out");
+    cluster.alter_topic(TOPIC, "remote.wal.adaptive.enable", "true");
     cluster.world.run_for(3 * SECOND);
     assert!(!is_advised(Bill::new(&fixture.usages())));
 }

@@ -18,7 +18,6 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::{FetchParams, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec};
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -116,9 +115,7 @@ struct Fixture {
 impl Fixture {
     fn new(seed: u64, brokers: usize) -> Self {
         let cluster = Cluster::started(seed, &ClusterSpec { brokers, ..ClusterSpec::default() });
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move { kafka.create_topic("direct", PARTITIONS, 2, &[]).await };
-        cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+        cluster.create_topic("direct", PARTITIONS, 2, &[]);
         let partitions: Vec<TopicPartition> =
             (0..PARTITIONS).map(|partition| ("direct".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &partitions);
@@ -126,9 +123,7 @@ impl Fixture {
         for tp in &partitions {
             for acks in [Acks::All, Acks::Leader] {
                 let writing = Workload::steady(tp, &format!("w{}{acks:?}", tp.1), acks);
-                let kafka = KafkaClient::new(&writing.writer, &cluster.hosts());
-                let writing = producer::run(kafka, history.clone(), writing, cluster.world.random());
-                cluster.spawn_awaited(&history, writing);
+                cluster.spawn_producer(&history, writing);
             }
         }
         Self { cluster, history }
@@ -144,7 +139,7 @@ impl Fixture {
             history: self.history.clone(),
             stores: self.cluster.bucket_readers(),
         };
-        self.cluster.world.block_on(&self.cluster.client_machine, TIMEOUT, reader.run()).expect("read timed out")
+        self.cluster.run_client(TIMEOUT, reader.run()).expect("read timed out")
     }
 }
 

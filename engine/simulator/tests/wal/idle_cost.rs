@@ -40,7 +40,7 @@ fn start(shards: usize, configs: &'static [(&str, &str)]) -> Cluster {
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"value")]);
         kafka.send(TOPIC, &records).await;
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("the cluster is available");
+    cluster.run_client(MINUTE, writing).expect("the cluster is available");
     cluster
 }
 

@@ -15,7 +15,6 @@ use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::scenario::Fault;
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 use crate::harness::trace;
-use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 pub const SECOND: Duration = Duration::from_secs(1);
@@ -44,10 +43,9 @@ impl Fixture {
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let replicas = cluster.brokers.len().try_into().expect("there are few brokers");
         let creating = async move { kafka.create_topic("ledger", 1, replicas, &[("remote.wal.ack", "object")]).await };
-        cluster.world.block_on(&cluster.client_machine, 60 * SECOND, creating).expect("topic creation timed out");
+        cluster.run_client(60 * SECOND, creating).expect("topic creation timed out");
         let workload = Workload { pause: SECOND / 50..SECOND / 10, ..Workload::steady(&tp, "writer", Acks::All) };
-        let kafka = KafkaClient::new("writer", &cluster.hosts());
-        cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+        cluster.spawn_producer(&history, workload);
         let fixture = Self { cluster, history, tp };
         fixture.assert_writes_resume(HANDOVER_BOUND);
         fixture
@@ -81,7 +79,7 @@ impl Fixture {
         let change = ConfigChange::maintenance(i32::try_from(broker + 1).expect("there are few brokers"), is_enabled);
         let kafka = KafkaClient::new("admin", &self.cluster.hosts());
         let sending = async move { change.send(&kafka).await.ok() };
-        let code = self.cluster.world.block_on(&self.cluster.client_machine, 60 * SECOND, sending);
+        let code = self.cluster.run_client(60 * SECOND, sending);
         assert_eq!(code.expect("the request timed out"), Some(ErrorCode::None));
     }
 

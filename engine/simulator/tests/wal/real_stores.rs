@@ -70,7 +70,7 @@ impl Fixture {
             let value = Bytes::from(vec![0; usize::try_from(batch_bytes).expect("a batch is small")]);
             producer::encode(BatchBuilder::new(Compression::None), &[value])
         };
-        let records = cluster.world.block_on(&cluster.client_machine, MINUTE, preparing).expect("the topic is created");
+        let records = cluster.run_client(MINUTE, preparing).expect("the topic is created");
         let kafka = KafkaClient::new("metadata", &cluster.hosts());
         let metadata = kafka.clone();
         cluster.world.spawn_client(&cluster.client_machine, async move {
@@ -363,7 +363,7 @@ fn follower_uses_all_its_fetchers_only_for_direct_replication() {
     let connections_after = |fixture: &mut Fixture, name, value| {
         let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
         let altering = async move { ConfigChange::cluster_default(name, value).send(&kafka).await };
-        let altered = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, altering);
+        let altered = fixture.cluster.run_client(MINUTE, altering);
         altered.expect("the request finishes").expect("the request succeeds");
         fixture.run_for(16 * SECOND);
         assert!(fixture.median_latency() < 30 * MS);

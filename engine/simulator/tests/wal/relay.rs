@@ -71,7 +71,7 @@ fn create_topic(cluster: &Cluster, replicas: Vec<Vec<i32>>) {
 fn run<T: 'static>(cluster: &Cluster, client_id: &str, call: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
     let kafka = KafkaClient::new(client_id, &cluster.hosts());
     let running = async move { call(kafka).await };
-    cluster.world.block_on(&cluster.client_machine, 60 * SECOND, running).expect("the client timed out")
+    cluster.run_client(60 * SECOND, running).expect("the client timed out")
 }
 
 /// Returns a batch without a producer ID, whose only value starts with `number`.

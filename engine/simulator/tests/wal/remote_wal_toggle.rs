@@ -17,9 +17,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
 
 fn switch(cluster: &Cluster, to: &'static str) {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let altering = async move { kafka.alter_topic("orders", "remote.wal.storage.enable", to).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, altering).expect("config change timed out");
+    cluster.alter_topic("orders", "remote.wal.storage.enable", to);
 }
 
 /// Returns the numbers of object references and of record bytes sent to followers.
@@ -37,7 +35,7 @@ fn toggling_remote_wal_loses_no_records() {
         let kafka = KafkaClient::new("admin", &hosts);
         let off = [("min.insync.replicas", "2"), ("remote.wal.storage.enable", "false")];
         let creating = async move { kafka.create_topic("orders", 2, 2, &off).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
         let partitions: Vec<TopicPartition> = (0..2).map(|partition| ("orders".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         let history = History::new();
@@ -89,16 +87,12 @@ fn toggling_remote_wal_loses_no_records() {
 #[test]
 fn disabling_remote_wal_during_bucket_outage_clears_fallback_metric() {
     let mut cluster = Cluster::started(7, &ClusterSpec::default());
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, 2, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 2, &[]);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);
-    let running =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_for(SECOND);
     cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
     cluster.world.run_for(SECOND * 5);

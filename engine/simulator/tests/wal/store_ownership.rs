@@ -31,7 +31,7 @@ fn restart_brokers(cluster: &mut Cluster, change: impl FnOnce(&mut Cluster)) {
 fn write_object(cluster: &Cluster, bucket: &SimulatedBucket, key: ObjectKey, bytes: Bytes) {
     let bucket = bucket.clone();
     let writing = async move { bucket.overwrite(&key, bytes) };
-    cluster.world.block_on(&cluster.client_machine, SECOND, writing).expect("task should complete immediately");
+    cluster.run_client(SECOND, writing).expect("task should complete immediately");
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn all_objects_are_deleted_after_their_topics() {
                 kafka.delete_topic(&topic.name).await;
             }
         };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+        cluster.run_client(MINUTE, deleting).expect("topic deletion timed out");
         let is_empty = (0..MINUTES_MAX).any(|_| {
             cluster.world.run_for(MINUTE);
             remaining_objects(cluster) == [0; 2]

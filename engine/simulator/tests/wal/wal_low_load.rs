@@ -99,9 +99,7 @@ impl Fixture {
         spec.configs.push(("remote.wal.price.overrides", overrides));
         spec.configs.push(("remote.wal.log.manager.combiner.task.upload.bytes", ((512 << 10) / SCALE).to_string()));
         let cluster = Cluster::started(seed, &spec);
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move { kafka.create_topic(TOPIC, partitions, 2, topic_configs).await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic(TOPIC, partitions, 2, topic_configs);
         let all: Vec<TopicPartition> = (0..partitions).map(|partition| (TOPIC.to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &all);
         cluster.world.run_for(SECOND);
@@ -403,8 +401,7 @@ fn offset_commits_of_idle_groups_cause_no_puts_and_do_not_wait_for_the_bucket() 
         }
         (bucket.ledger().attempts(Verb::Put) - puts, slowest)
     };
-    let (puts, slowest) =
-        cluster.world.block_on(&cluster.client_machine, MINUTE, committing).expect("commits timed out");
+    let (puts, slowest) = cluster.run_client(MINUTE, committing).expect("commits timed out");
     assert_eq!((puts, cluster.objects()), (0, Vec::new()));
     assert!(slowest < 5 * MS, "a commit took {slowest:?}");
     assert!(cluster.metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "__consumer_offsets") > 0);

@@ -53,9 +53,7 @@ pub async fn created_offsets(kafka: Rc<KafkaClient>) -> Vec<(u64, Range<i64>)> {
 /// Creates the topic with two replicas and waits until both are in sync.
 fn create_orders_topic(cluster: &Cluster, configs: &'static [(&str, &str)]) -> (String, i32) {
     let tp = ("orders".to_owned(), 0);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, 2, configs).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 2, configs);
     checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
     tp
 }
@@ -68,9 +66,7 @@ fn exactly_the_expired_objects_are_reported_as_deleted() {
 #[test]
 fn objects_of_deleted_object_ack_topic_are_reported_as_deleted() {
     assert_all_reported_as_deleted(&[("remote.wal.ack", "object")], |cluster| {
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let deleting = async move { kafka.delete_topic("orders").await };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+        cluster.delete_topic("orders");
         cluster.world.run_for(Duration::from_secs(5));
         count_sequenced_objects(cluster)
     });
@@ -95,7 +91,7 @@ fn assert_all_reported_as_deleted(configs: &'static [(&str, &str)], remaining: f
     assert_eq!(remaining(&cluster), 0, "all objects should have expired: {:?}", cluster.objects());
     let read_kind = |kind| {
         let kafka = KafkaClient::new("reader", &hosts);
-        cluster.world.block_on(&cluster.client_machine, MINUTE, latest_entries(kafka, kind)).expect("read timed out")
+        cluster.run_client(MINUTE, latest_entries(kafka, kind)).expect("read timed out")
     };
     let created = read_kind(CREATED);
     let deleted = read_kind(DELETED);
@@ -116,9 +112,7 @@ fn wal_metadata_expires_with_wal_retention() {
     let tp = create_orders_topic(&cluster, &[]);
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);
-    let writer =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, writer);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_for(Duration::from_secs(10));
     let kafka = KafkaClient::new("reader", &cluster.hosts());
     let request = async move {
@@ -129,7 +123,7 @@ fn wal_metadata_expires_with_wal_retention() {
         }
         starts
     };
-    let starts = cluster.world.block_on(&cluster.client_machine, MINUTE, request).expect("request should complete");
+    let starts = cluster.run_client(MINUTE, request).expect("request should complete");
     assert!(starts.iter().any(|start| *start > 0), "retention did not advance the log start offsets: {starts:?}");
     cluster.stop_clients(&history);
 }
@@ -154,7 +148,7 @@ fn clients_cannot_produce_to_wal_metadata_topic() {
         let batch = ProduceParams { topic: TOPIC, id, partition: 0, acks: 1, records: &records };
         kafka.produce(leader, batch).await.expect("request should complete").error_code
     };
-    let code = cluster.world.block_on(&cluster.client_machine, MINUTE, producing).expect("request should complete");
+    let code = cluster.run_client(MINUTE, producing).expect("request should complete");
     assert_eq!(ErrorCode::from_wire(code), ErrorCode::InvalidTopicException);
 }
 
@@ -171,7 +165,7 @@ fn truncated_slices_of_deposed_leader_are_reported_as_deleted() {
     cluster.world.run_for(Duration::from_secs(1));
     let deleted = |cluster: &Cluster| {
         let kafka = KafkaClient::new("reader", &cluster.hosts());
-        cluster.world.block_on(&cluster.client_machine, MINUTE, latest_entries(kafka, DELETED)).expect("read timed out")
+        cluster.run_client(MINUTE, latest_entries(kafka, DELETED)).expect("read timed out")
     };
     assert!(deleted(&cluster).is_empty());
     let network = cluster.world.network();
