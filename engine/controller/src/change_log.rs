@@ -158,8 +158,8 @@ fn log_partition(
 
 #[cfg(test)]
 mod tests {
-    use sakia_metadata::image::{IsrMember, LeaderRecovery, WalAck};
-    use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, PartitionEpoch};
+    use sakia_metadata::image::IsrMember;
+    use sakia_protocol::ids::BrokerEpoch;
 
     use super::*;
 
@@ -167,22 +167,9 @@ mod tests {
     fn partition(isr: &[i32]) -> PartitionImage {
         let member = |id: &i32| IsrMember { broker: BrokerId::new(*id), broker_epoch: BrokerEpoch::new(1) };
         PartitionImage {
-            replicas: [1, 2, 3].map(BrokerId::new).into(),
             isr: isr.iter().map(member).collect(),
-            elr: Vec::new(),
-            last_known_leader: None,
             leader: isr.first().copied().map(BrokerId::new),
-            leader_epoch: LeaderEpoch::ZERO,
-            partition_epoch: PartitionEpoch::ZERO,
-            recovery: LeaderRecovery::Recovered,
-            wiped_replicas: Vec::new(),
-            offline_replicas: Vec::new(),
-            crashed_replicas: Vec::new(),
-            awaited_log_dirs: Vec::new(),
-            reassignment: None,
-            wal_epochs: Vec::new(),
-            wal_ack: WalAck::Replica,
-            log_start: Offset::ZERO,
+            ..PartitionImage::new([1, 2, 3].map(BrokerId::new).into())
         }
     }
 

@@ -16,7 +16,7 @@ use sakia_metadata::image::{
     BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
 use sakia_metadata::leader_ranking::LeaderRanking;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 
 use crate::apply::{reassignments, takeovers};
 
@@ -278,24 +278,7 @@ pub(crate) fn initial_partition_state(
         .iter()
         .map(|member| member.broker)
         .min_by_key(|broker| (brokers.image.handicap(*broker, wal_ack, false), ranking.rank(*broker)))?;
-    Some(PartitionImage {
-        replicas: replicas.to_vec(),
-        isr,
-        elr: Vec::new(),
-        last_known_leader: None,
-        leader: Some(leader),
-        leader_epoch: sakia_protocol::ids::LeaderEpoch::ZERO,
-        partition_epoch: sakia_protocol::ids::PartitionEpoch::ZERO,
-        recovery: LeaderRecovery::Recovered,
-        wiped_replicas: Vec::new(),
-        offline_replicas: Vec::new(),
-        crashed_replicas: Vec::new(),
-        awaited_log_dirs: Vec::new(),
-        reassignment: None,
-        wal_epochs: Vec::new(),
-        wal_ack,
-        log_start: Offset::ZERO,
-    })
+    Some(PartitionImage { isr, leader: Some(leader), wal_ack, ..PartitionImage::new(replicas.to_vec()) })
 }
 
 /// Computes the ELR. The high watermark does not advance while the ISR is smaller than `min.insync.replicas`, so

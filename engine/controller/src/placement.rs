@@ -167,16 +167,9 @@ mod tests {
     fn image(racks: &[Option<&str>]) -> Image {
         let mut image = Image::default();
         for (number, rack) in (1..).zip(racks) {
-            let registration = BrokerImage {
-                epoch: BrokerEpoch::new(1),
-                incarnation: Uuid::ZERO,
-                boot_id: Uuid::ZERO,
-                log_dirs: Vec::new(),
-                rack: rack.map(str::to_owned),
-                listeners: Vec::new(),
-                features: BTreeMap::new(),
-                state: if *rack == Some("fenced") { BrokerState::Fenced } else { BrokerState::Active },
-            };
+            let state = if *rack == Some("fenced") { BrokerState::Fenced } else { BrokerState::Active };
+            let registration =
+                BrokerImage { rack: rack.map(str::to_owned), ..BrokerImage::new(BrokerEpoch::new(1), state) };
             let event = BrokerRegistered { broker: BrokerId::new(number), registration };
             image.apply(MetadataIndex::new(1), &event.into());
         }

@@ -205,10 +205,6 @@ fn is_caught_up(heartbeat: &Heartbeat) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use sakia_protocol::ids::Uuid;
-
     use super::*;
     use sakia_metadata::event::BrokerRegistered;
 
@@ -222,16 +218,7 @@ mod tests {
     fn image(states: [BrokerState; 2]) -> Image {
         let mut image = Image::default();
         for (number, state) in (1..).zip(states) {
-            let registration = BrokerImage {
-                epoch: BrokerEpoch::new(i64::from(number)),
-                incarnation: Uuid::ZERO,
-                boot_id: Uuid::ZERO,
-                log_dirs: Vec::new(),
-                rack: None,
-                listeners: Vec::new(),
-                features: BTreeMap::new(),
-                state,
-            };
+            let registration = BrokerImage::new(BrokerEpoch::new(i64::from(number)), state);
             let event = BrokerRegistered { broker: BrokerId::new(number), registration };
             image.apply(MetadataIndex::new(i64::from(number)), &event.into());
         }

@@ -595,6 +595,28 @@ impl TopicImage {
 }
 
 impl PartitionImage {
+    /// Returns an empty partition in replica mode and in its first epochs, with no leader and no ISR yet.
+    pub fn new(replicas: Vec<BrokerId>) -> Self {
+        Self {
+            replicas,
+            isr: Vec::new(),
+            elr: Vec::new(),
+            last_known_leader: None,
+            leader: None,
+            leader_epoch: LeaderEpoch::ZERO,
+            partition_epoch: PartitionEpoch::ZERO,
+            recovery: LeaderRecovery::Recovered,
+            wiped_replicas: Vec::new(),
+            offline_replicas: Vec::new(),
+            crashed_replicas: Vec::new(),
+            awaited_log_dirs: Vec::new(),
+            wal_epochs: Vec::new(),
+            wal_ack: WalAck::Replica,
+            log_start: Offset::ZERO,
+            reassignment: None,
+        }
+    }
+
     pub fn in_isr(&self, broker: BrokerId) -> bool {
         self.isr.iter().any(|member| member.broker == broker)
     }
@@ -666,6 +688,20 @@ impl FeatureRange {
 }
 
 impl BrokerImage {
+    /// Returns a registration without a rack, listeners, log directories or features.
+    pub fn new(epoch: BrokerEpoch, state: BrokerState) -> Self {
+        Self {
+            epoch,
+            incarnation: Uuid::ZERO,
+            boot_id: Uuid::ZERO,
+            log_dirs: Vec::new(),
+            rack: None,
+            listeners: Vec::new(),
+            features: BTreeMap::new(),
+            state,
+        }
+    }
+
     pub fn listener(&self, name: &str) -> Option<&Listener> {
         self.listeners.iter().find(|listener| listener.name == name)
     }

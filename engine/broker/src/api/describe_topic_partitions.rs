@@ -144,32 +144,15 @@ mod tests {
     use std::sync::Arc;
 
     use sakia_metadata::event::TopicCreated;
-    use sakia_metadata::image::{Configs, LeaderRecovery, TopicImage};
-    use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, Uuid};
+    use sakia_metadata::image::{Configs, TopicImage};
+    use sakia_protocol::ids::{MetadataIndex, Uuid};
 
     use super::*;
 
     fn image(topics: &[(&str, usize)]) -> Image {
         let mut image = Image::default();
         for ((name, partitions), number) in topics.iter().zip(1..) {
-            let partition = PartitionImage {
-                replicas: vec![BrokerId::new(1)],
-                isr: Vec::new(),
-                elr: Vec::new(),
-                last_known_leader: None,
-                leader: None,
-                leader_epoch: LeaderEpoch::new(0),
-                partition_epoch: PartitionEpoch::new(0),
-                recovery: LeaderRecovery::Recovered,
-                wiped_replicas: Vec::new(),
-                offline_replicas: Vec::new(),
-                crashed_replicas: Vec::new(),
-                awaited_log_dirs: Vec::new(),
-                reassignment: None,
-                wal_epochs: Vec::new(),
-                wal_ack: sakia_metadata::image::WalAck::Replica,
-                log_start: Offset::ZERO,
-            };
+            let partition = PartitionImage::new(vec![BrokerId::new(1)]);
             let topic = TopicImage {
                 id: Uuid::from_bytes([number; 16]),
                 name: (*name).to_owned(),

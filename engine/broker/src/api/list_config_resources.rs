@@ -51,28 +51,15 @@ fn names(image: &Image, resource_type: ResourceType) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use sakia_metadata::image::{self, BrokerImage, BrokerState};
-    use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
+    use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
     use super::*;
-
-    fn broker_image(state: BrokerState) -> BrokerImage {
-        BrokerImage {
-            epoch: BrokerEpoch::new(1),
-            incarnation: Uuid::ZERO,
-            boot_id: Uuid::ZERO,
-            log_dirs: Vec::new(),
-            rack: None,
-            listeners: Vec::new(),
-            features: [].into(),
-            state,
-        }
-    }
 
     #[test]
     fn lists_unfenced_brokers_and_configured_groups_of_the_requested_types() {
         let mut image = Image::default();
-        image.brokers.insert(BrokerId::new(1), broker_image(BrokerState::Active));
-        image.brokers.insert(BrokerId::new(2), broker_image(BrokerState::Fenced));
+        image.brokers.insert(BrokerId::new(1), BrokerImage::new(BrokerEpoch::new(1), BrokerState::Active));
+        image.brokers.insert(BrokerId::new(2), BrokerImage::new(BrokerEpoch::new(1), BrokerState::Fenced));
         image.configs.insert(image::ConfigResource::Group("g".to_owned()), [("a".into(), "b".into())].into());
         let listed = |types: &[i8]| {
             let resources = list(&image, types).config_resources.into_iter();

@@ -311,8 +311,8 @@ mod tests {
 
     use sakia_coordinator::group::request::commit_error_response;
     use sakia_metadata::event::TopicCreated;
-    use sakia_metadata::image::{Configs, LeaderRecovery, PartitionImage, TopicImage, WalAck};
-    use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionEpoch};
+    use sakia_metadata::image::{Configs, PartitionImage, TopicImage};
+    use sakia_protocol::ids::MetadataIndex;
     use sakia_protocol::messages::offset_commit::OffsetCommitRequestTopic;
     use sakia_protocol::messages::offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
 
@@ -323,24 +323,7 @@ mod tests {
 
     /// Returns an image with the topic `orders`, which has two partitions.
     fn image() -> Image {
-        let partition = PartitionImage {
-            replicas: Vec::new(),
-            isr: Vec::new(),
-            elr: Vec::new(),
-            last_known_leader: None,
-            leader: None,
-            leader_epoch: LeaderEpoch::ZERO,
-            partition_epoch: PartitionEpoch::ZERO,
-            recovery: LeaderRecovery::Recovered,
-            wiped_replicas: Vec::new(),
-            offline_replicas: Vec::new(),
-            crashed_replicas: Vec::new(),
-            awaited_log_dirs: Vec::new(),
-            reassignment: None,
-            wal_epochs: Vec::new(),
-            wal_ack: WalAck::Replica,
-            log_start: Offset::ZERO,
-        };
+        let partition = PartitionImage::new(Vec::new());
         let id = ORDERS_ID;
         let partitions = vec![partition; 2];
         let topic = Arc::new(TopicImage {

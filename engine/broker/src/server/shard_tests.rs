@@ -27,7 +27,7 @@ use sakia_log::log_dir::PartitionDir;
 use sakia_log::{AtLeastOne, RecoveryInfo};
 use sakia_metadata::event::{PartitionChanged, TopicCreated, TopicDeleted};
 use sakia_metadata::image::{
-    BrokerImage, BrokerState, IsrMember, LeaderRecovery, Listener, PartitionImage, SecurityProtocol, TopicImage, WalAck,
+    BrokerImage, BrokerState, IsrMember, Listener, PartitionImage, SecurityProtocol, TopicImage,
 };
 use sakia_metadata::{Event, Image};
 use sakia_metrics::{Description, Registry};
@@ -267,22 +267,11 @@ fn partition_on_shard(shard: usize, number: u8) -> TopicIdPartition {
 fn partition_image(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, isr: &[BrokerId]) -> PartitionImage {
     let member = |broker: &BrokerId| IsrMember { broker: *broker, broker_epoch: BrokerEpoch::new(1) };
     PartitionImage {
-        replicas: vec![LOCAL_BROKER, OTHER_BROKER],
         isr: isr.iter().map(member).collect(),
-        elr: Vec::new(),
-        wiped_replicas: Vec::new(),
-        offline_replicas: Vec::new(),
-        crashed_replicas: Vec::new(),
-        awaited_log_dirs: Vec::new(),
-        reassignment: None,
-        wal_epochs: Vec::new(),
-        wal_ack: WalAck::Replica,
-        log_start: Offset::ZERO,
-        last_known_leader: None,
         leader: Some(leader),
         leader_epoch: epoch(leader_epoch),
         partition_epoch: PartitionEpoch::new(partition_epoch),
-        recovery: LeaderRecovery::Recovered,
+        ..PartitionImage::new(vec![LOCAL_BROKER, OTHER_BROKER])
     }
 }
 
@@ -311,16 +300,8 @@ fn image(events: &[Event]) -> Arc<Image> {
             port: PORT,
             protocol: SecurityProtocol::Plaintext,
         };
-        let registered = BrokerImage {
-            epoch: BrokerEpoch::new(1),
-            incarnation: Uuid::ZERO,
-            boot_id: Uuid::ZERO,
-            log_dirs: Vec::new(),
-            rack: None,
-            listeners: vec![listener],
-            features: BTreeMap::new(),
-            state: BrokerState::Active,
-        };
+        let registered =
+            BrokerImage { listeners: vec![listener], ..BrokerImage::new(BrokerEpoch::new(1), BrokerState::Active) };
         image.brokers.insert(broker, registered);
     }
     for event in events {

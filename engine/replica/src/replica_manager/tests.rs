@@ -11,9 +11,9 @@ use sakia_log::RecoveryInfo;
 use sakia_log::log_dir::PartitionDir;
 use sakia_metadata::Event;
 use sakia_metadata::event::TopicCreated;
-use sakia_metadata::image::{LeaderRecovery, PartitionImage, TopicImage, WalAck};
+use sakia_metadata::image::{PartitionImage, TopicImage};
 use sakia_metrics::Registry;
-use sakia_protocol::ids::{BrokerId, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, Uuid};
+use sakia_protocol::ids::{BrokerId, MetadataIndex, Offset, PartitionIndex, Uuid};
 
 use super::log_locations::LogLocations;
 use super::target_role::TargetRole;
@@ -55,24 +55,7 @@ fn context() -> Rc<ShardContext> {
 }
 
 fn set_image(context: &ShardContext, offline_replicas: Vec<BrokerId>) {
-    let partition = PartitionImage {
-        replicas: vec![BROKER],
-        isr: Vec::new(),
-        elr: Vec::new(),
-        wiped_replicas: Vec::new(),
-        offline_replicas,
-        crashed_replicas: Vec::new(),
-        awaited_log_dirs: Vec::new(),
-        reassignment: None,
-        wal_epochs: Vec::new(),
-        wal_ack: WalAck::Replica,
-        log_start: Offset::ZERO,
-        last_known_leader: None,
-        leader: None,
-        leader_epoch: LeaderEpoch::ZERO,
-        partition_epoch: PartitionEpoch::ZERO,
-        recovery: LeaderRecovery::Recovered,
-    };
+    let partition = PartitionImage { offline_replicas, ..PartitionImage::new(vec![BROKER]) };
     let topic = TopicImage {
         id: KEY.topic_id,
         name: "orders".to_owned(),

@@ -12,11 +12,11 @@ use sakia_controller::limits::{LOST_EPOCHS_MAX, PRODUCER_ID_BLOCK};
 use sakia_controller::placement::{PlacementRequest, assign_replicas, seed};
 use sakia_metadata::event::TopicCreated;
 use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS};
-use sakia_metadata::image::{BrokerImage, BrokerState, Configs, LeaderRecovery, PartitionImage, TopicImage, WalAck};
+use sakia_metadata::image::{BrokerImage, BrokerState, Configs, PartitionImage, TopicImage};
 use sakia_metadata::producer_ids::future_producer_ids;
 use sakia_metadata::restore::RestorePoint;
 use sakia_metadata::{Event, Image};
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, TopicId, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, TopicId, Uuid};
 use sakia_replica::cluster::creatable_topic;
 
 use super::streams::WalContents;
@@ -134,35 +134,9 @@ impl ImageBuilder {
 
 /// Returns a partition that waits for no particular replica, so that the first one to return is elected (R3).
 pub(super) fn empty_partition(replicas: Vec<BrokerId>, leader_epoch: LeaderEpoch) -> PartitionImage {
-    PartitionImage {
-        last_known_leader: None,
-        wiped_replicas: replicas.clone(),
-        replicas,
-        isr: Vec::new(),
-        elr: Vec::new(),
-        leader: None,
-        leader_epoch,
-        partition_epoch: PartitionEpoch::ZERO,
-        recovery: LeaderRecovery::Recovered,
-        offline_replicas: Vec::new(),
-        crashed_replicas: Vec::new(),
-        awaited_log_dirs: Vec::new(),
-        wal_epochs: Vec::new(),
-        wal_ack: WalAck::Replica,
-        log_start: Offset::ZERO,
-        reassignment: None,
-    }
+    PartitionImage { wiped_replicas: replicas.clone(), leader_epoch, ..PartitionImage::new(replicas) }
 }
 
 fn active_broker(rack: Option<String>) -> BrokerImage {
-    BrokerImage {
-        epoch: BrokerEpoch::ZERO,
-        incarnation: Uuid::ZERO,
-        boot_id: Uuid::ZERO,
-        log_dirs: Default::default(),
-        rack,
-        listeners: Default::default(),
-        features: Default::default(),
-        state: BrokerState::Active,
-    }
+    BrokerImage { rack, ..BrokerImage::new(BrokerEpoch::ZERO, BrokerState::Active) }
 }

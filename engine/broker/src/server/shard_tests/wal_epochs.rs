@@ -3,7 +3,7 @@
 
 use sakia_controller::command::NewWalEpoch;
 use sakia_metadata::event::ConfigsSet;
-use sakia_metadata::image::{ConfigResource, WalEpoch};
+use sakia_metadata::image::{ConfigResource, WalAck, WalEpoch};
 use sakia_remote::ObjectReference;
 use sakia_remote::key::SEQUENCED_BASE;
 use sakia_replica::cluster::messages::WalStreamPosition;

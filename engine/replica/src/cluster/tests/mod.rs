@@ -5,21 +5,10 @@ mod faults;
 pub mod harness;
 mod requests;
 
-use std::collections::BTreeMap;
-
 use sakia_metadata::image::{BrokerImage, BrokerState};
-use sakia_protocol::ids::{BrokerEpoch, Uuid};
+use sakia_protocol::ids::BrokerEpoch;
 
 /// Returns a minimal broker registration in the given state.
 pub(crate) fn broker_image(state: BrokerState) -> BrokerImage {
-    BrokerImage {
-        epoch: BrokerEpoch::new(1),
-        incarnation: Uuid::ZERO,
-        boot_id: Uuid::ZERO,
-        log_dirs: Vec::new(),
-        rack: None,
-        listeners: Vec::new(),
-        features: BTreeMap::new(),
-        state,
-    }
+    BrokerImage::new(BrokerEpoch::new(1), state)
 }
