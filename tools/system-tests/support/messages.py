@@ -34,7 +34,6 @@ ADVICE_CONDITIONAL_WRITES = "conditional writes"
 ADVICE_CLOCK_SKEW = "Synchronize the local clock"
 STORE_IGNORES_IF_NONE_MATCH = "overwrites existing objects"
 STORE_REJECTS_DELETES = "does not delete"
-WAL_GC_FAILED = "failed to delete old WAL objects"
 
 # Broker log: tiered storage
 FUTURE_TIMESTAMP_RETAINED = "timestamp in the future"

@@ -10,9 +10,8 @@ use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::LimitGauge;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::header::LENGTH_BYTES;
-use sakia_security::Secret;
 use sakia_security::config::SaslServerConfig;
-use sakia_security::sasl::{Authenticated, PeerText, ServerContext, jwt};
+use sakia_security::sasl::{PeerText, ServerContext};
 use usize_cast::IntoUsize;
 
 use super::exchange::{Exchange, Identity, Rejection, Step, Success};
@@ -70,14 +69,6 @@ impl SaslListener {
             "a frame has {length} bytes, but sasl.server.max.receive.size is {limit}; check the client's \
              security.protocol and the size of its token"
         )))
-    }
-
-    /// Returns the user of an OAUTHBEARER token, if the listener accepts it at `now_ms`. This checks a signature, so it
-    /// belongs on the blocking pool.
-    pub fn validate_token(&self, token: &Secret, now_ms: i64) -> Option<Authenticated> {
-        let config = self.config();
-        let keys = self.jwks.as_ref()?.keys();
-        jwt::validate(token.expose(), &keys, config.oauthbearer.as_ref()?, now_ms).ok()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests of credentials that change while a node runs.
 
+use sakia_security::sasl::jwt;
+
 use super::*;
 use crate::node_security::CredentialUpdates;
 use crate::peer::PeerAddress;
@@ -48,8 +50,12 @@ fn key_that_is_removed_from_a_file_is_rejected_within_a_minute() {
         let mut config = security_config(None);
         let sasl = config.listeners.get_mut("SASL").unwrap().sasl.as_mut().unwrap();
         sasl.oauthbearer.as_mut().unwrap().jwks_refresh_interval = Duration::from_hours(1);
+        let settings = sasl.oauthbearer.clone().unwrap();
         let listener = NodeSecurity::load(&config, &Registry::new()).await.unwrap().listener("SASL").sasl.unwrap();
-        let is_accepted = || listener.validate_token(&token(1, wall_clock_ms() + 60_000), wall_clock_ms()).is_some();
+        let is_accepted = || {
+            let keys = listener.jwks.as_ref().unwrap().keys();
+            jwt::validate(token(1, wall_clock_ms() + 60_000).expose(), &keys, &settings, wall_clock_ms()).is_ok()
+        };
         assert!(is_accepted());
         fs::replace_file("/jwks".as_ref(), jwks(2)).await.unwrap();
         sleep(Duration::from_secs(61)).await;
