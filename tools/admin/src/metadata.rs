@@ -21,8 +21,10 @@ use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse, Meta
 
 use crate::health::effective_min_isr;
 
-const READ_REPLICA: &str = "remote.wal.read.replica.enable";
-const REMOTE_WAL: &str = "remote.wal.storage.enable";
+/// The broker config that makes a broker a read replica.
+pub const READ_REPLICA: &str = "remote.wal.read.replica.enable";
+/// The topic config that replicates a topic through the remote WAL.
+pub const REMOTE_WAL: &str = "remote.wal.storage.enable";
 
 const BROKER_CONFIGS: [&str; 3] = [READ_REPLICA, MAINTENANCE_MODE, ZoneRanges::KEY];
 const TOPIC_CONFIGS: [&str; 6] = [MIN_INSYNC_REPLICAS, WAL_ACK, REMOTE_WAL, TIERED, MIRROR_STATE, MIRROR_SOURCE];

@@ -25,9 +25,6 @@ pub(crate) const TOPIC: i8 = 2;
 pub(crate) const SET: i8 = 0;
 pub(crate) const DELETE: i8 = 1;
 
-pub(crate) const WAL_ACK: &str = "remote.wal.ack";
-pub(crate) const READ_REPLICA: &str = "remote.wal.read.replica.enable";
-
 /// The name under which each source of a value is printed.
 const SOURCES: [(ConfigSource, &str); 7] = [
     (ConfigSource::Topic, "topic"),

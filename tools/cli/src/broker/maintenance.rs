@@ -11,6 +11,7 @@ use sakia_admin::health::{VOTER_LAG_MAX, affects_health, effective_min_isr, vote
 use sakia_client::{Client, ClientError, ElectionType, TopicConfigs};
 use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_config::internal_topics::is_internal;
+use sakia_metadata::image::WAL_ACK;
 use sakia_metadata::impairment::MAINTENANCE_MODE;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::messages::describe_quorum::ReplicaState;
@@ -22,7 +23,7 @@ use super::{BrokerArg, BrokerState, read_statuses};
 use crate::ConnectionArgs;
 use crate::cluster::quorum::Quorum;
 use crate::cluster::survey::{Survey, TimeoutArgs, parse_timeout};
-use crate::config::{Resource, WAL_ACK, parse_changes};
+use crate::config::{Resource, parse_changes};
 use crate::error::CliError;
 use crate::output::{first_names, print};
 use crate::progress::{Progress, Unit};

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use sakia_admin::metadata::READ_REPLICA;
 use sakia_client::{Client, ClientError, TopicPartition};
 use sakia_metadata::cordon::{CORDONED_LOG_DIRS, covers_all_log_dirs};
 use sakia_metadata::impairment::MAINTENANCE_MODE;
-
-use crate::config::READ_REPLICA;
 
 const REMOTE_WAL: &str = "remote.log.wal.storage.system.enable";
 

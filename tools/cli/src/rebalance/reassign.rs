@@ -9,13 +9,13 @@ use sakia_admin::planner::{self, Move, Partition, Role};
 use sakia_client::check;
 use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_config::internal_topics::is_internal;
+use sakia_metadata::image::WAL_ACK;
 
 use super::report::Report;
 use super::session::Session;
 use super::snapshot::Snapshot;
 use super::{DRY_RUN, PlanArgs, executor};
 use crate::broker::BrokerState;
-use crate::config::WAL_ACK;
 use crate::error::CliError;
 
 #[derive(Args)]

@@ -2,18 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_admin::metadata::REMOTE_WAL;
 use sakia_admin::planner::{Broker, Cluster, Partition, Role};
 use sakia_client::{BrokerAddress, Client, ClientError, OngoingReassignment, TopicConfigs, TopicPartition};
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
+use sakia_metadata::image::WAL_ACK;
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use super::session::Session;
 use super::throttle::THROTTLED_REPLICAS;
 use crate::broker::{BrokerDescription, BrokerState};
-use crate::config::WAL_ACK;
-
-const REMOTE_WAL: &str = "remote.wal.storage.enable";
 
 /// A cluster at one time.
 #[derive(Default)]

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use sakia_client::{Client, check};
+use sakia_metadata::image::WAL_ACK;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, Offset, TopicIdPartition, Uuid};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
@@ -36,7 +37,7 @@ use super::inspect::{ABANDONED_AFTER, Difference, DifferenceKind, StoreArgs, ins
 use super::rebuild::rebuild_metadata;
 use super::{ClusterSnapshot, Routing, TieredPartition, find_partition, leaders, read_again, read_once, with_retries};
 use crate::ConnectionArgs;
-use crate::config::{TOPIC, WAL_ACK};
+use crate::config::TOPIC;
 use crate::error::CliError;
 use crate::output::print;
 use crate::position::timestamp_ms;

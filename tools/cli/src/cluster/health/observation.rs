@@ -3,8 +3,10 @@
 use std::thread;
 
 use sakia_admin::health::METRICS;
+use sakia_admin::metadata::READ_REPLICA;
 use sakia_client::{Client, ClientError, OngoingReassignment, TopicConfigs};
 use sakia_config::{MIN_INSYNC_REPLICAS, ZoneRanges};
+use sakia_metadata::image::WAL_ACK;
 use sakia_metadata::impairment::MAINTENANCE_MODE;
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
@@ -13,7 +15,6 @@ use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use crate::cluster::quorum::Quorum;
 use crate::cluster::survey::{Survey, is_unresponsive, join};
-use crate::config::{READ_REPLICA, WAL_ACK};
 
 /// What the nodes have responded.
 pub(super) struct Observation<'a> {

@@ -14,11 +14,11 @@ use sakia_admin::topology::{BrokerStatus, LeaderZones, zones_without_broker};
 use sakia_client::ClientError;
 use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_config::internal_topics::is_internal;
+use sakia_metadata::image::WAL_ACK;
 use sakia_protocol::api::error::ErrorCode;
 use serde::Serialize;
 
 use super::observation::Observation;
-use crate::config::WAL_ACK;
 use crate::output::{or_none, printable};
 
 /// The number of affected objects that the text names per finding. The JSON has all of them.

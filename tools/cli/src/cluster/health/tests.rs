@@ -3,6 +3,7 @@ use std::net::TcpListener;
 
 use sakia_client::{Bootstrap, ClientError, OngoingReassignment};
 use sakia_config::MIN_INSYNC_REPLICAS;
+use sakia_metadata::image::WAL_ACK;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
@@ -12,7 +13,6 @@ use sakia_protocol::messages::metadata::{MetadataResponsePartition, MetadataResp
 
 use super::observation::BrokerStatus;
 use super::*;
-use crate::config::WAL_ACK;
 
 /// Checks a cluster of three brokers and voters, whose topic `t` has `min.insync.replicas=2`, after `change`. Returns
 /// the verdict and the findings in one line.
