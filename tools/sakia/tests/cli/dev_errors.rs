@@ -2,29 +2,16 @@
 
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
-use std::path::PathBuf;
 use std::process::{Command, Output};
+
+use crate::{rejection_message, test_dir};
 
 /// The offset of a cluster's highest port from its base port. All bases are below the ephemeral port range.
 const LAST_PORT: u16 = 845;
 const BASES: std::ops::Range<u16> = 26_000..31_000;
 
-fn test_dir(name: &str) -> PathBuf {
-    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let _ = std::fs::remove_dir_all(&dir);
-    std::fs::create_dir_all(&dir).expect("the test directory is created");
-    dir
-}
-
 fn dev(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sakia")).arg("dev").args(args).output().expect("command should start")
-}
-
-fn rejection_message(output: &Output) -> String {
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(2), "{stderr}");
-    assert_eq!(stderr.lines().count(), 1, "one line: {stderr}");
-    stderr
 }
 
 /// Returns a base port and a listener that occupies the cluster's highest port.

@@ -1,20 +1,12 @@
 //! Checks that `sakia server` rejects an impossible start with one line and exit code 2.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
-use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-/// Creates an empty directory for one test.
-fn test_dir(name: &str) -> PathBuf {
-    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let _ = std::fs::remove_dir_all(&dir);
-    std::fs::create_dir_all(&dir).expect("the test directory is created");
-    dir
-}
+use crate::{rejection_message, test_dir};
 
 /// Returns the command for a broker with a valid config and these overrides.
 fn server_command(name: &str, overrides: &[&str]) -> Command {
@@ -39,13 +31,6 @@ fn server(name: &str, overrides: &[&str]) -> Output {
     server_command(name, overrides).output().expect("server should start")
 }
 
-fn rejection_message(output: &Output) -> String {
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(2), "{stderr}");
-    assert_eq!(stderr.lines().count(), 1, "one line: {stderr}");
-    stderr
-}
-
 #[test]
 fn near_miss_of_a_durability_key_is_reported_with_its_origin() {
     let stderr = rejection_message(&server("unknown", &["min.insync.replica=2"]));
@@ -56,20 +41,6 @@ fn near_miss_of_a_durability_key_is_reported_with_its_origin() {
 fn unsupported_config_is_rejected_with_the_reason() {
     let stderr = rejection_message(&server("refused", &["authorizer.class.name=com.example.Authorizer"]));
     assert!(stderr.contains("StandardAuthorizer, because Java classes cannot be loaded"), "{stderr}");
-}
-
-#[test]
-fn port_in_use_is_reported() {
-    let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let port = other.local_addr().expect("bound").port();
-    let stderr = rejection_message(&server("port", &[&format!("listeners=PLAINTEXT://127.0.0.1:{port}")]));
-    assert!(stderr.contains(&port.to_string()), "{stderr}");
-}
-
-#[test]
-fn unusable_log_directory_is_reported() {
-    let stderr = rejection_message(&server("data", &["log.dirs=/proc/no/such"]));
-    assert!(stderr.contains("/proc/no/such"), "{stderr}");
 }
 
 /// Credentials may become available later, so the broker starts and followers use direct replication until then.

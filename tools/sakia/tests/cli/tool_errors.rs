@@ -5,16 +5,11 @@ use std::net::TcpListener;
 use std::process::{Command, Output};
 use std::thread;
 
+use crate::error_message;
+
 fn sakia(args: &[&str]) -> Output {
     // Without a home directory, the command has no profiles.
     Command::new(env!("CARGO_BIN_EXE_sakia")).args(args).env_clear().output().expect("command should start")
-}
-
-fn error_message(output: &Output, code: i32) -> String {
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{stderr}");
-    assert_eq!(stderr.lines().count(), 1, "one line: {stderr}");
-    stderr
 }
 
 #[test]
