@@ -11,18 +11,12 @@ use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer::{self, Workload};
 
-const MINUTE: Duration = Duration::from_secs(60);
-
 #[test]
 fn topic_replicates_through_remote_wal_and_survives_leader_crash() {
     let mut cluster = Cluster::started(1, &ClusterSpec::default());
     let hosts = cluster.hosts();
     let tp = ("orders".to_owned(), 0);
-    let created = cluster.run_client(MINUTE, {
-        let kafka = KafkaClient::new("admin", &hosts);
-        async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "1")]).await }
-    });
-    created.expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 2, &[("min.insync.replicas", "1")]);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
 
     let history = History::new();

@@ -70,10 +70,8 @@ fn call<R: Request + 'static>(cluster: &Cluster, host: &str, port: u16, request:
 fn start_with_topic(cluster: &mut Cluster, partitions: i32) -> Vec<TopicPartition> {
     cluster.start_missing();
     cluster.world.run_for(Duration::from_secs(5));
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let replicas = cluster.brokers.len().try_into().expect("few nodes");
-    let creating = async move { kafka.create_topic("orders", partitions, replicas, &[]).await };
-    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", partitions, replicas, &[]);
     let partitions: Vec<_> = (0..partitions).map(|index| ("orders".to_owned(), index)).collect();
     checks::wait_full_isr(cluster, &partitions);
     partitions

@@ -69,14 +69,10 @@ fn committed_offsets_survive_broker_retention_defaults() {
 #[test]
 fn remote_log_metadata_ignores_broker_retention_defaults() {
     let cluster = start_cluster(&[("log.retention.ms", "3000"), ("log.retention.bytes", "1")]);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move {
-        // An operator creates the topic without the retention configs that a broker would set.
-        kafka.create_topic(TIER_METADATA_TOPIC, 1, 2, &[]).await;
-        let configs = [("remote.storage.enable", "true"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
-        kafka.create_topic("cold", 1, 2, &configs).await;
-    };
-    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+    // An operator creates the topic without the retention configs that a broker would set.
+    cluster.create_topic(TIER_METADATA_TOPIC, 1, 2, &[]);
+    let configs = [("remote.storage.enable", "true"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
+    cluster.create_topic("cold", 1, 2, &configs);
     let fixture = Fixture { cluster, history: History::new(), tp: ("cold".to_owned(), 0) };
     fixture.write(&fixture.tp);
     fixture.cluster.world.run_for(10 * SECOND);

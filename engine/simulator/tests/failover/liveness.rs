@@ -55,12 +55,7 @@ impl Fixture {
 
     fn with_spec(seed: u64, spec: &ClusterSpec) -> Self {
         let cluster = Cluster::started(seed, spec);
-        let hosts = cluster.hosts();
-        let created = cluster.run_client(TIMEOUT, async move {
-            let kafka = KafkaClient::new("admin", &hosts);
-            kafka.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]).await;
-        });
-        created.expect("topic creation timed out");
+        cluster.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]);
         let partitions: Vec<TopicPartition> = (0..4).map(|partition| ("steady".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         let history = History::new();

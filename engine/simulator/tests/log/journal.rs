@@ -35,10 +35,8 @@ fn start_cluster(seed: u64) -> (Cluster, TopicPartition) {
 fn start_cluster_with_shards(seed: u64, shards: usize) -> (Cluster, TopicPartition) {
     let configs = vec![("replica.high.watermark.checkpoint.interval.ms", "3600000".to_owned())];
     let cluster = Cluster::started(seed, &ClusterSpec { configs, shards, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let topic_configs = [("min.insync.replicas", "2"), ("remote.wal.storage.enable", "false")];
-    let creating = async move { kafka.create_topic(TOPIC, 1, 2, &topic_configs).await };
-    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic(TOPIC, 1, 2, &topic_configs);
     let tp = (TOPIC.to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     (cluster, tp)

@@ -38,10 +38,8 @@ impl Fixture {
         let configs = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
         let configs = configs.map(|(name, value)| (name, value.to_owned())).to_vec();
         let cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() });
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "50000")];
-        let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("orders", 1, 1, &configs);
         let fixture = Self { cluster, history: History::new(), tp: ("orders".to_owned(), 0) };
         for writer in ["w0", "w1"] {
             let writing = Workload::steady(&fixture.tp, writer, Acks::All);

@@ -516,12 +516,8 @@ fn both_ack_modes_share_upload_slots_without_starvation() {
             ..ClusterSpec::default()
         };
         let mut cluster = Cluster::started(8, &spec);
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let creating = async move {
-            kafka.create_topic("by-replicas", 2, 2, &[("min.insync.replicas", "2")]).await;
-            kafka.create_topic("by-objects", 2, 2, &[("remote.wal.ack", "object")]).await;
-        };
-        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("by-replicas", 2, 2, &[("min.insync.replicas", "2")]);
+        cluster.create_topic("by-objects", 2, 2, &[("remote.wal.ack", "object")]);
         let topics = ["by-replicas", "by-objects"];
         let partitions = topics.map(|topic| [0, 1].map(|partition| (topic.to_owned(), partition)));
         checks::wait_full_isr(&cluster, &partitions.concat());
@@ -580,10 +576,8 @@ pub fn lagging_replica_leads_after_retention_deleted_objects() {
             ("log.segment.bytes", "1048576".to_owned()),
         ];
         let mut cluster = Cluster::started(seed, &ClusterSpec { configs, ..ClusterSpec::default() });
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
-        let creating = async move { kafka.create_topic("orders", 1, 2, &configs).await };
-        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("orders", 1, 2, &configs);
         let tp = ("orders".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         let leader = checks::leader_of(&cluster, &tp);
@@ -624,10 +618,8 @@ fn garbage_collection_keeps_up_on_slow_bucket() {
     let configs =
         vec![("remote.wal.retention.ms", "2000".to_owned()), ("log.retention.check.interval.ms", "500".to_owned())];
     let cluster = Cluster::started(9, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
-    let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 1, &configs);
     let tp = ("orders".to_owned(), 0);
     cluster.bucket.change_faults(|faults| faults.extra_latency = ms(50));
     let history = History::new();

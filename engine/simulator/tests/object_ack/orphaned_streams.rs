@@ -41,10 +41,8 @@ struct Fixture {
 impl Fixture {
     fn new(seed: u64, spec: &ClusterSpec, configs: &[(&'static str, &'static str)]) -> Self {
         let cluster = Cluster::started(seed, spec);
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [configs, &[("remote.wal.ack", "object")]].concat();
-        let creating = async move { kafka.create_topic("orders", 1, 2, &configs).await };
-        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("orders", 1, 2, &configs);
         let tp = ("orders".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         let leader = checks::leader_of(&cluster, &tp);
@@ -241,10 +239,8 @@ fn isolated_leader_acknowledges_nothing_after_its_seals_were_deleted() {
 fn start_with_short_retention(seed: u64, segment_ms: &'static str) -> Cluster {
     let configs = configs(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
     let cluster = Cluster::started(seed, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "10000"), ("segment.ms", segment_ms)];
-    let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic("orders", 1, 1, &configs);
     let tp = ("orders".to_owned(), 0);
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);

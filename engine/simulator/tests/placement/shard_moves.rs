@@ -59,11 +59,9 @@ fn shard_of(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> i32 {
 
 fn start(seed: u64, spec: ClusterSpec, partitions: i32, configs: &'static [(&str, &str)]) -> Cluster {
     let cluster = Cluster::started(seed, &ClusterSpec { shards: 2, ..spec });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let replicas = cluster.brokers.len();
     let replicas = i16::try_from(replicas).expect("value fits the target type");
-    let creating = async move { kafka.create_topic(TOPIC, partitions, replicas, configs).await };
-    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+    cluster.create_topic(TOPIC, partitions, replicas, configs);
     cluster.world.run_for(SECOND / 2);
     cluster
 }

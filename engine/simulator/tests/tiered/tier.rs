@@ -113,10 +113,8 @@ impl Fixture {
         let cluster = Cluster::started(seed, &ClusterSpec { brokers, configs: all_configs, ..ClusterSpec::default() });
         let usual = TIERED_TOPIC_CONFIGS.iter().filter(|(name, _)| !configs.iter().any(|(other, _)| other == name));
         let configs: Vec<(&'static str, &'static str)> = usual.chain(configs).copied().collect();
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let replicas = i16::try_from(replicas).expect("value fits the target type");
-        let creating = async move { kafka.create_topic("cold", 1, replicas, &configs).await };
-        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+        cluster.create_topic("cold", 1, replicas, &configs);
         let tp = ("cold".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         Self { cluster, history: History::new(), tp }

@@ -40,10 +40,8 @@ impl Fixture {
     pub fn write_to(cluster: Cluster) -> Self {
         let tp = ("ledger".to_owned(), 0);
         let history = History::new();
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let replicas = cluster.brokers.len().try_into().expect("there are few brokers");
-        let creating = async move { kafka.create_topic("ledger", 1, replicas, &[("remote.wal.ack", "object")]).await };
-        cluster.run_client(60 * SECOND, creating).expect("topic creation timed out");
+        cluster.create_topic("ledger", 1, replicas, &[("remote.wal.ack", "object")]);
         let workload = Workload { pause: SECOND / 50..SECOND / 10, ..Workload::steady(&tp, "writer", Acks::All) };
         cluster.spawn_producer(&history, workload);
         let fixture = Self { cluster, history, tp };
