@@ -12,10 +12,28 @@ use sakia_protocol::ids::{
 
 use crate::key::{KeySpace, StreamId};
 use crate::wal::frozen::{FrozenObject, ObjectIdentity};
+use crate::wal::object::SliceHeader;
 use crate::wal::pack::{FrozenPlan, Packer, PackerConfig, ReadyRange};
 
 pub fn key(topic: u8, partition: i32) -> TopicIdPartition {
     TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) }
+}
+
+/// Returns the header of a slice of `key(1, 0)` that has a length of one byte.
+pub fn slice_header(epoch: i32, base: i64, next: i64) -> SliceHeader {
+    SliceHeader {
+        key: key(1, 0),
+        leader_epoch: LeaderEpoch::new(epoch),
+        base: Offset::new(base),
+        next: Offset::new(next),
+        start: 0,
+        end: 1,
+        crc32c: 0,
+        max_timestamp_ms: 0,
+        log_start: Offset::ZERO,
+        codec: Compression::None,
+        raw_length: 1,
+    }
 }
 
 /// Builds a range with one batch at leader epoch 4 and `body` bytes after the batch header. Its only follower is broker

@@ -130,10 +130,9 @@ impl LogAssembler {
 mod tests {
     use super::*;
     use crate::testing::batch;
-    use crate::testing::key;
+    use crate::testing::slice_header;
     use crate::wal::get::check_slice;
     use crate::wal::object::SliceHeader;
-    use sakia_protocol::batch::Compression;
 
     /// Builds a slice in which each batch has two records.
     fn slice(epoch: i32, offsets: Range<i64>) -> SliceBytes {
@@ -141,17 +140,10 @@ mod tests {
         let bytes: Bytes = batches.collect::<Vec<_>>().concat().into();
         let length = u32::try_from(bytes.len()).expect("the slice length fits in u32");
         let header = SliceHeader {
-            key: key(1, 0),
-            leader_epoch: LeaderEpoch::new(epoch),
-            base: Offset::new(offsets.start),
-            next: Offset::new(offsets.end),
-            start: 0,
             end: u64::from(length),
             crc32c: crc32c::crc32c(&bytes),
-            max_timestamp_ms: 0,
-            log_start: Offset::ZERO,
-            codec: Compression::None,
             raw_length: length,
+            ..slice_header(epoch, offsets.start, offsets.end)
         };
         check_slice(0, header, bytes).expect("the slice is valid")
     }

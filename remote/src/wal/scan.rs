@@ -113,26 +113,10 @@ impl SliceScan {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
 
     use super::*;
     use crate::key::ObjectKey;
-
-    fn slice(epoch: i32, base: i64, next: i64) -> SliceHeader {
-        SliceHeader {
-            key: TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
-            leader_epoch: LeaderEpoch::new(epoch),
-            base: Offset::new(base),
-            next: Offset::new(next),
-            start: 0,
-            end: 1,
-            crc32c: 0,
-            max_timestamp_ms: 0,
-            log_start: Offset::ZERO,
-            codec: sakia_protocol::batch::Compression::None,
-            raw_length: 1,
-        }
-    }
+    use crate::testing::slice_header as slice;
 
     /// Offers slices from newest to oldest until the scan stops. Returns the number of slices offered and the chain.
     fn run_scan(end: i64, epoch: Option<i32>, newest_first: &[(i32, i64, i64)]) -> (usize, Vec<(i64, i64)>) {

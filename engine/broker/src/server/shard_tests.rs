@@ -19,8 +19,8 @@ use sakia_config::BrokerConfig;
 use sakia_controller::limits::ADMIN_ENTRIES_MAX;
 use sakia_io::sim::{Machine, World};
 use sakia_io::{
-    Instant, OneshotSender, Receiver, Sender, ShardSpec, Signal, Stream, TaskPriority, mailbox, now, oneshot, sleep,
-    spawn, timeout,
+    Instant, OneshotReceiver, OneshotSender, Receiver, Sender, ShardSpec, Signal, Stream, TaskPriority, mailbox, now,
+    oneshot, sleep, spawn, timeout,
 };
 use sakia_log::checkpoint::decode_topic_id;
 use sakia_log::log_dir::PartitionDir;
@@ -70,7 +70,8 @@ use sakia_replica::partition::messages::{
 };
 use sakia_replica::placement::{Placement, ShardId};
 use sakia_replica::replica_manager::messages::{
-    AppendBatch, AppendRequest, ConsumerFetchRequest, ReplicaFetchRequest, ReplicaMessage, ShardCheckpoint,
+    AppendBatch, AppendRequest, AppendResult, ConsumerFetchRequest, ReplicaFetchRequest, ReplicaMessage,
+    ShardCheckpoint,
 };
 use sakia_replica::shard::bucket_state::BucketState;
 use sakia_replica::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
@@ -323,6 +324,8 @@ fn leader_batch(records: i64, base: i64, leader_epoch: i32) -> Bytes {
     batch(records).place(at(base), epoch(leader_epoch), TimestampSource::FromRecords).to_bytes()
 }
 
+type PendingResponse = OneshotReceiver<Vec<AppendResult>>;
+
 impl TestBroker {
     async fn send(&self, shard: usize, message: impl Into<ShardMessage>) {
         assert!(self.mailboxes.shards[shard].send(message.into()).await.is_ok(), "the shard stopped");
@@ -339,22 +342,27 @@ impl TestBroker {
         self.send(shard, ClusterUpdate::Delta { index: MetadataIndex::new(index), events: events.into() }).await;
     }
 
+    /// Sends one batch to a shard without waiting for its result.
+    async fn start_append(
+        &self,
+        shard: usize,
+        key: TopicIdPartition,
+        batch: CheckedBatch,
+        acks: Acks,
+        timeout: Duration,
+    ) -> PendingResponse {
+        let (reply, response) = oneshot();
+        let batches = vec![AppendBatch { request_index: 0, key, batch, origin: Default::default() }];
+        let request = AppendRequest { batches, acks, timeout, is_limited: false, route: None, reply };
+        self.send(shard, ReplicaMessage::Produce(request)).await;
+        response
+    }
+
     /// Produces one batch, and retries until this broker is the partition's leader.
     async fn produce(&self, key: TopicIdPartition, records: i64, acks: Acks) -> Result<ProduceAck, PartitionError> {
         let shard = Placement::new(2).owner(&key).index();
         loop {
-            let (reply, response) = oneshot();
-            let batches =
-                vec![AppendBatch { request_index: 0, key, batch: batch(records), origin: Default::default() }];
-            let request = AppendRequest {
-                batches,
-                acks,
-                timeout: Duration::from_millis(500),
-                is_limited: false,
-                route: None,
-                reply,
-            };
-            self.send(shard, ReplicaMessage::Produce(request)).await;
+            let response = self.start_append(shard, key, batch(records), acks, Duration::from_millis(500)).await;
             let outcome = response.await.expect("the shard stopped").remove(0).outcome;
             match outcome {
                 Err(error) if error.code == ErrorCode::NotLeaderOrFollower => {
@@ -457,15 +465,19 @@ enum Reader {
     Replica(ReplicaFetchParams),
 }
 
-fn consumer() -> Reader {
-    Reader::Consumer(ConsumerFetchParams {
+fn consumer_params(rack: Option<&str>) -> ConsumerFetchParams {
+    ConsumerFetchParams {
         connection_id: 1,
-        rack: None,
+        rack: rack.map(Arc::from),
         client: None,
         isolation: Isolation::default(),
         is_leader_only: false,
         may_use_relay: false,
-    })
+    }
+}
+
+fn consumer() -> Reader {
+    Reader::Consumer(consumer_params(None))
 }
 
 fn replica(number: u64) -> Reader {
@@ -966,17 +978,7 @@ fn leadership_transfer_rejects_appends_and_completes_when_followers_catch_up() {
         broker.produce(key, 3, Acks::Leader).await.expect("produce failed");
         let (reply, mut transferred) = oneshot();
         broker.send(1, ClusterUpdate::PauseAndDrain { reply }).await;
-        let (reply, response) = oneshot();
-        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
-        let request = AppendRequest {
-            batches,
-            acks: Acks::Leader,
-            timeout: Duration::from_secs(1),
-            is_limited: false,
-            route: None,
-            reply,
-        };
-        broker.send(1, ReplicaMessage::Produce(request)).await;
+        let response = broker.start_append(1, key, batch(1), Acks::Leader, Duration::from_secs(1)).await;
         let rejected =
             response.await.expect("the shard stopped").remove(0).outcome.expect_err("the append should fail");
         assert_eq!((rejected.code, rejected.current_leader), (ErrorCode::NotLeaderOrFollower, None));
@@ -1166,17 +1168,7 @@ fn disk_failure_raises_failure_signal_and_halt_stops_shards() {
         broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 2, Acks::All).await.expect("produce failed");
         disk.fail_writes(sakia_io::sim::DiskFault::all());
-        let (reply, response) = oneshot();
-        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
-        let request = AppendRequest {
-            batches,
-            acks: Acks::Leader,
-            timeout: Duration::from_secs(1),
-            is_limited: false,
-            route: None,
-            reply,
-        };
-        broker.send(1, ReplicaMessage::Produce(request)).await;
+        let response = broker.start_append(1, key, batch(1), Acks::Leader, Duration::from_secs(1)).await;
         broker.failure.wait().await;
         let rejected = response.await.expect("the shard stopped").remove(0).outcome.expect_err("the write should fail");
         assert_eq!(rejected.code, ErrorCode::KafkaStorageError);
@@ -1452,14 +1444,7 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
             reads: keys.iter().enumerate().map(read).collect(),
             bytes_max: 55 * batch_len,
             at_least_one: AtLeastOne::Yes,
-            consumer: ConsumerFetchParams {
-                connection_id: 1,
-                rack: None,
-                client: None,
-                isolation: Isolation::default(),
-                is_leader_only: false,
-                may_use_relay: false,
-            },
+            consumer: consumer_params(None),
             waiter: None,
             reply,
         };
@@ -1495,16 +1480,7 @@ fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
         broker
             .replicate(&fetch_state, FetchedData::Watermarks { high_watermark: at(2000), log_start_offset: at(0) })
             .await;
-        let consumer = |rack: Option<&str>| {
-            Reader::Consumer(ConsumerFetchParams {
-                connection_id: 1,
-                rack: rack.map(Arc::from),
-                client: None,
-                isolation: Isolation::default(),
-                is_leader_only: false,
-                may_use_relay: false,
-            })
-        };
+        let consumer = |rack: Option<&str>| Reader::Consumer(consumer_params(rack));
         while broker.fetch(key, 1990, consumer(None)).await.records.is_empty() {
             sleep(Duration::from_millis(5)).await;
         }

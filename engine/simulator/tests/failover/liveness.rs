@@ -80,6 +80,13 @@ impl Fixture {
         }
     }
 
+    /// Starts the clients, and runs until they are known to be served through the remote WAL.
+    fn write_through_remote_wal(&mut self, pause_ms: std::ops::Range<u64>) {
+        self.write(pause_ms);
+        self.run_for(SECOND * 2);
+        self.assert_uses_remote_wal();
+    }
+
     fn start_producer(&self, writing: Workload, random: Random, hosts: &[String]) {
         let kafka = KafkaClient::new(&writing.writer, hosts);
         let writing = producer::run(kafka, self.history.clone(), writing, random);
@@ -360,9 +367,7 @@ fn brokers_without_topics_send_no_bucket_requests() {
 #[ignore = "slow"]
 fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
     let mut fixture = Fixture::new(13);
-    fixture.write(20..60);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(20..60);
     fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
     let bytes = fixture.bytes_out();
     let references = fixture.references_out();
@@ -394,9 +399,7 @@ fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
 #[ignore = "slow"]
 fn broker_without_bucket_access_falls_back_and_recovers() {
     let mut fixture = Fixture::new(14);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     let disconnected = 1;
     let leader = 0;
     let name = fixture.cluster.brokers[disconnected].machine.name();
@@ -504,9 +507,7 @@ fn stalled_upload_does_not_delay_other_uploads() {
 #[ignore = "slow"]
 fn outage_of_one_bucket_affects_only_leaders_that_use_it() {
     let mut fixture = Fixture::with(29, vec![("remote.wal.storage.url", TWO_BUCKETS.to_owned())]);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     assert_eq!(
         [0, 1].map(|broker| fixture.buckets_of(broker)),
         [[0], [1]],
@@ -557,9 +558,7 @@ fn broker_uses_another_bucket_if_its_own_is_down_at_registration() {
 #[ignore = "slow"]
 fn missing_object_falls_back_only_for_its_records() {
     let mut fixture = Fixture::new(15);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     let bytes = fixture.bytes_out();
     let hidden = hide_next_object(&fixture.cluster, 0);
     fixture.run_in_sync(SECOND * 3);
@@ -590,9 +589,7 @@ fn hide_next_object(cluster: &Cluster, broker: usize) -> ObjectKey {
 #[ignore = "slow"]
 fn unresponsive_bucket_does_not_block_producers() {
     let mut fixture = Fixture::new(16);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     let bytes = fixture.bytes_out();
     fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = SECOND * 20);
     fixture.run_for(SECOND * 2);

@@ -174,30 +174,17 @@ impl WalEpochScan {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::batch::Compression;
-    use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, TopicIdPartition, Uuid};
 
     use super::*;
     use crate::key::ObjectKey;
+    use crate::testing::slice_header;
 
     fn object() -> ObjectLocation {
         ObjectLocation { bucket: 0, key: ObjectKey::new("o") }
     }
 
     fn slice(base: i64, next: i64) -> SliceHeader {
-        SliceHeader {
-            key: TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
-            leader_epoch: LeaderEpoch::new(1),
-            base: Offset::new(base),
-            next: Offset::new(next),
-            start: 0,
-            end: 1,
-            crc32c: 0,
-            max_timestamp_ms: 0,
-            log_start: Offset::ZERO,
-            codec: Compression::None,
-            raw_length: 1,
-        }
+        slice_header(1, base, next)
     }
 
     /// Runs a scan and returns the number of slices offered, with either the end offset and base offsets or the gap.

@@ -1,9 +1,7 @@
 //! Tests of produce requests that have to wait for space in the log.
 
-use sakia_io::OneshotReceiver;
 use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
-use sakia_replica::replica_manager::messages::AppendResult;
 
 use super::*;
 
@@ -36,25 +34,8 @@ fn batch_of(producer: i64, sequence: i32, bytes: usize) -> CheckedBatch {
     batch.build()
 }
 
-type PendingResponse = OneshotReceiver<Vec<AppendResult>>;
-
 async fn send(broker: &TestBroker, key: TopicIdPartition, batch: CheckedBatch, timeout: Duration) -> PendingResponse {
-    let (reply, response) = oneshot();
-    let batches = vec![AppendBatch { request_index: 0, key, batch, origin: Default::default() }];
-    broker
-        .send(
-            1,
-            ReplicaMessage::Produce(AppendRequest {
-                batches,
-                acks: Acks::Leader,
-                timeout,
-                is_limited: false,
-                route: None,
-                reply,
-            }),
-        )
-        .await;
-    response
+    broker.start_append(1, key, batch, Acks::Leader, timeout).await
 }
 
 /// Sends more batches of producer 1 than fit in memory. They alternate with small ones, which would fit.
@@ -154,21 +135,7 @@ fn each_acks_all_request_times_out_at_its_own_deadline() {
         let sent_at = now();
         let mut responses = BTreeMap::new();
         for timeout in [2000, 500, 1000].map(Duration::from_millis) {
-            let (reply, response) = oneshot();
-            let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
-            broker
-                .send(
-                    1,
-                    ReplicaMessage::Produce(AppendRequest {
-                        batches,
-                        acks: Acks::All,
-                        timeout,
-                        is_limited: false,
-                        route: None,
-                        reply,
-                    }),
-                )
-                .await;
+            let response = broker.start_append(1, key, batch(1), Acks::All, timeout).await;
             responses.insert(timeout, response);
         }
         for (timeout, response) in responses {

@@ -121,17 +121,7 @@ fn high_watermark_stops_waiting_for_a_stalled_isr_candidate_on_time() {
         broker.fetch(key, 3, replica(1)).await;
         let (_, reply) = next_proposal(&mut control).await;
         reply.send(vec![(key, ErrorCode::IneligibleReplica)]).unwrap();
-        let (reply, response) = oneshot();
-        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
-        let request = AppendRequest {
-            batches,
-            acks: Acks::All,
-            timeout: Duration::from_secs(50),
-            is_limited: false,
-            route: None,
-            reply,
-        };
-        broker.send(1, ReplicaMessage::Produce(request)).await;
+        let response = broker.start_append(1, key, batch(1), Acks::All, Duration::from_secs(50)).await;
         response.await.expect("the shard stopped").remove(0).outcome.expect("produce failed");
         assert_on_time(caught_up, ISR_CANDIDATE_LAG_MAX);
     });
