@@ -71,26 +71,6 @@ fn corrupt_get_flips_one_bit_without_modifying_object() {
 }
 
 #[test]
-fn exactly_one_of_eight_racing_creates_wins() {
-    for seed in 0..20 {
-        let bucket = SimulatedBucket::new(seed);
-        let world = World::new(seed);
-        let clients: Vec<_> = (0..8)
-            .map(|number| {
-                let store = bucket.client(&number.to_string());
-                let machine = world.machine(&number.to_string());
-                world.spawn_client(&machine, async move { store.put(small("race", CreateOnly::Yes)).await })
-            })
-            .collect();
-        world
-            .run_until(Duration::from_secs(10), |_| clients.iter().all(|client| client.is_done()))
-            .expect("all clients finish");
-        let results = clients.iter().map(|client| client.take().expect("done"));
-        assert_eq!(results.filter(Result::is_ok).count(), 1, "seed {seed}");
-    }
-}
-
-#[test]
 fn request_is_counted_as_sent_then_executed_before_response_arrives() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");

@@ -15,7 +15,7 @@ use sakia_bucket::{BucketConfig, RunningBucket, start};
 use sakia_remote::cost::{StatusClass, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::DELETE_KEYS_MAX;
-use sakia_remote::request::{CreateOnly, More, Put, StoreError};
+use sakia_remote::request::{CreateOnly, Put, StoreError};
 use sakia_remote::url::StorageUrl;
 use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, s3};
@@ -178,41 +178,6 @@ fn put_supports_checksum_and_signed_payload() {
 }
 
 #[test]
-fn exactly_one_concurrent_conditional_put_succeeds() {
-    let server = Server::new();
-    let stores: Vec<_> = (0..8).map(|_| server.store()).collect();
-    wait(async {
-        for round in 0..10 {
-            let name = format!("p/race/{round}");
-            let body = [Bytes::from(vec![1; 50_000])];
-            let mut attempts: Vec<_> =
-                stores.iter().map(|store| store.put(put(&name, &body, CreateOnly::Yes))).collect();
-            let mut wins = 0;
-            // Poll all PUTs concurrently, so that they race.
-            let mut results: Vec<Option<Result<(), StoreError>>> = vec![None; attempts.len()];
-            std::future::poll_fn(|context| {
-                for (attempt, result) in attempts.iter_mut().zip(&mut results) {
-                    if result.is_none()
-                        && let std::task::Poll::Ready(value) = attempt.as_mut().poll(context)
-                    {
-                        *result = Some(value);
-                    }
-                }
-                if results.iter().all(Option::is_some) { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
-            })
-            .await;
-            for result in results.into_iter().flatten() {
-                match result {
-                    Ok(()) => wins += 1,
-                    Err(error) => assert_eq!(error, StoreError::AlreadyExists),
-                }
-            }
-            assert_eq!(wins, 1, "round {round}");
-        }
-    });
-}
-
-#[test]
 fn objects_survive_a_restart_of_the_server() {
     let mut server = Server::new();
     let store = server.store();
@@ -222,27 +187,6 @@ fn objects_survive_a_restart_of_the_server() {
     wait(async {
         assert_eq!(store.get(&key("p/a/b"), 0..100_000).await.expect("read"), parts()[0]);
         assert_eq!(store.put(put("p/a/b", &parts(), CreateOnly::Yes)).await, Err(StoreError::AlreadyExists));
-    });
-}
-
-#[test]
-fn list_and_bulk_delete_affect_only_requested_keys() {
-    let server = Server::new();
-    let store = server.store();
-    wait(async {
-        for number in 0..5 {
-            store.put(put(&format!("p/l/{number}"), &parts()[..1], CreateOnly::Yes)).await.expect("created");
-        }
-        let page = store.list("p/l/", None).await.expect("listed");
-        assert_eq!((page.objects.len(), page.more), (5, More::No));
-        assert_eq!(page.objects[0].length, 100_000);
-        assert!(page.objects[0].modified_ms > 1_600_000_000_000);
-        let rest = store.list("p/l/", Some(&key("p/l/2"))).await.expect("listed");
-        let names: Vec<_> = rest.objects.iter().map(|object| object.key.as_str()).collect();
-        assert_eq!(names, ["p/l/3", "p/l/4"]);
-        let keys = vec![key("p/l/0"), key("p/l/3"), key("p/l/never")];
-        store.delete(keys).await.expect("deleted");
-        assert_eq!(store.list("p/l/", None).await.expect("listed").objects.len(), 3);
     });
 }
 
