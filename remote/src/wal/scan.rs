@@ -113,7 +113,6 @@ impl SliceScan {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::key::ObjectKey;
     use crate::testing::slice_header as slice;

@@ -174,7 +174,6 @@ impl WalEpochScan {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::key::ObjectKey;
     use crate::testing::slice_header;
