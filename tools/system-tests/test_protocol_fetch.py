@@ -16,6 +16,8 @@ from support.wait import wait_for
 
 pytestmark = pytest.mark.timed
 
+RESPONSE_TIME = latency_bound(2.0)
+
 
 @pytest.fixture(scope="module")
 def two_shard_broker(module_sandbox):
@@ -324,6 +326,23 @@ def test_fetch_rejects_unknown_partitions_and_wrong_leader_epochs(broker):
                 requested = [{"index": 0, "offset": 0, "max_bytes": 1000, "leader_epoch": client_epoch}]
                 entry = client.fetch_all({broker.topic: requested}, 11)[broker.topic, 0]
                 assert entry["error"] == error, f"leader epoch {client_epoch}: {entry['error']}, not {error}"
+
+
+def test_duplicate_partitions_in_a_fetch_get_a_response(broker):
+    """Kafka's clients never send such a request, but it must not break the connection."""
+    with broker.connect() as client:
+        twice = partition_entries(1) + partition_entries(1)
+        client.send(
+            encode_request(
+                "Fetch",
+                11,
+                5,
+                max_bytes=1000,
+                topics=[{"name": broker.topic, "partitions": twice}, {"name": broker.topic, "partitions": twice}],
+            )
+        )
+        assert client.receive(RESPONSE_TIME) not in (CLOSED, TIMED_OUT), "no response"
+        client.metadata([])
 
 
 def test_every_fetch_version_returns_the_same_bytes(broker):

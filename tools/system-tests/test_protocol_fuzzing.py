@@ -68,6 +68,14 @@ def test_array_count_beyond_the_frame_closes_the_connection(broker):
                 assert result is CLOSED, f"{name} {version} with count {count.hex()} got a response"
 
 
+def test_huge_metadata_topic_count_allocates_nothing(broker):
+    with broker.process.memory_growth_below(5):
+        for version in range(14):
+            count = uvarint(2**31) if version >= 9 else struct.pack(">i", 2**31 - 1)
+            data = encode_frame(APIS_BY_NAME["Metadata"], version, count + bytes(40), 4)
+            assert send_once(broker, f"version {version}", data) is CLOSED, f"version {version} got a response"
+
+
 def test_false_records_length_closes_the_connection(broker):
     with broker.process.memory_growth_below(5):
         for version in range(3, 14):

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from support.protocol import batches
-from support.protocol.client import EARLIEST
+from support.protocol.client import EARLIEST, EARLIEST_LOCAL
 from support.tiered_cluster import TieredCluster
 from support.wait import wait_for
 
@@ -25,6 +25,22 @@ def produce(cluster, topic, timestamps):
 
 def wait_for_offset(cluster, topic, special, offset):
     wait_for(f"offset {offset} in {topic}", lambda: cluster.list_offset(topic, special)["offset"] == offset, 60)
+
+
+def test_segment_without_timestamps_does_not_stop_retention(sandbox):
+    cluster = TieredCluster(sandbox).start_all()
+    configs = {
+        "local": {"retention.ms": 3_000},
+        "tiered": {"remote.storage.enable": "true", "local.retention.ms": 1_000},
+    }
+    for topic, config in configs.items():
+        cluster.create_assigned_topic(topic, [[1, 2]], {**SMALL_SEGMENTS, **config})
+        produce(cluster, topic, [NO_TIMESTAMP, batches.now_ms(), batches.now_ms(), NO_TIMESTAMP])
+    wait_for_offset(cluster, "local", EARLIEST, 4)
+    wait_for_offset(cluster, "tiered", EARLIEST_LOCAL, 4)
+    assert cluster.list_offset("tiered", EARLIEST)["offset"] == 0
+    cluster.admin("topic", "alter", "tiered", "--set", "retention.ms=3000", "--yes")
+    wait_for_offset(cluster, "tiered", EARLIEST, 4)
 
 
 def test_age_after_a_restart_is_that_of_the_file(sandbox):
