@@ -37,7 +37,7 @@ fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], top
             sleep(SECOND).await;
         }
     };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, committing).expect("offsets are committed");
+    cluster.run_client(MINUTE, committing).expect("offsets are committed");
     cluster.stop_broker(0);
     cluster.stop_broker(1);
     cluster.start_missing();
@@ -50,7 +50,7 @@ fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], top
             }
         }
     };
-    let offset = cluster.world.block_on(&cluster.client_machine, MINUTE, fetching).expect("the coordinator loads");
+    let offset = cluster.run_client(MINUTE, fetching).expect("the coordinator loads");
     assert_eq!(offset, 42, "broker configs {broker_configs:?}, topic configs {topic_configs:?}");
 }
 
@@ -69,14 +69,10 @@ fn committed_offsets_survive_broker_retention_defaults() {
 #[test]
 fn remote_log_metadata_ignores_broker_retention_defaults() {
     let cluster = start_cluster(&[("log.retention.ms", "3000"), ("log.retention.bytes", "1")]);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move {
-        // An operator creates the topic without the retention configs that a broker would set.
-        kafka.create_topic(TIER_METADATA_TOPIC, 1, 2, &[]).await;
-        let configs = [("remote.storage.enable", "true"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
-        kafka.create_topic("cold", 1, 2, &configs).await;
-    };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    // An operator creates the topic without the retention configs that a broker would set.
+    cluster.create_topic(TIER_METADATA_TOPIC, 1, 2, &[]);
+    let configs = [("remote.storage.enable", "true"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
+    cluster.create_topic("cold", 1, 2, &configs);
     let fixture = Fixture { cluster, history: History::new(), tp: ("cold".to_owned(), 0) };
     fixture.write(&fixture.tp);
     fixture.cluster.world.run_for(10 * SECOND);

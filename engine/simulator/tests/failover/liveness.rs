@@ -55,12 +55,7 @@ impl Fixture {
 
     fn with_spec(seed: u64, spec: &ClusterSpec) -> Self {
         let cluster = Cluster::started(seed, spec);
-        let hosts = cluster.hosts();
-        let created = cluster.world.block_on(&cluster.client_machine, TIMEOUT, async move {
-            let kafka = KafkaClient::new("admin", &hosts);
-            kafka.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]).await;
-        });
-        created.expect("topic creation timed out");
+        cluster.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]);
         let partitions: Vec<TopicPartition> = (0..4).map(|partition| ("steady".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         let history = History::new();
@@ -83,6 +78,13 @@ impl Fixture {
             self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run());
             self.consumers.push(consumer);
         }
+    }
+
+    /// Starts the clients, and runs until they are known to be served through the remote WAL.
+    fn write_through_remote_wal(&mut self, pause_ms: std::ops::Range<u64>) {
+        self.write(pause_ms);
+        self.run_for(SECOND * 2);
+        self.assert_uses_remote_wal();
     }
 
     fn start_producer(&self, writing: Workload, random: Random, hosts: &[String]) {
@@ -321,7 +323,7 @@ fn record_after_two_idle_minutes_commits_without_delay() {
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"early")]);
         kafka.send(&topic, &records).await
     };
-    fixture.cluster.world.block_on(&fixture.cluster.client_machine, TIMEOUT, writing).expect("the write timed out");
+    fixture.cluster.run_client(TIMEOUT, writing).expect("the write timed out");
     // Opening a new connection would exceed the latency bound below.
     fixture.cluster.bucket.change_faults(|faults| faults.connect_latency = Duration::from_millis(100));
     // Skip the label requests at broker startup.
@@ -334,7 +336,7 @@ fn record_after_two_idle_minutes_commits_without_delay() {
     assert!((56..=62).contains(&idle.attempts(Verb::Get)), "each broker should keep one connection alive: {idle:?}");
     let hosts = fixture.cluster.hosts();
     let tp = fixture.partitions[0].clone();
-    let elapsed = fixture.cluster.world.block_on(&fixture.cluster.client_machine, TIMEOUT, async move {
+    let elapsed = fixture.cluster.run_client(TIMEOUT, async move {
         let kafka = KafkaClient::new("late", &hosts);
         let (id, view) = kafka.partition(&tp.0, 0).await.expect("metadata should be available");
         let leader = view.leader.expect("partition should have a leader");
@@ -365,9 +367,7 @@ fn brokers_without_topics_send_no_bucket_requests() {
 #[ignore = "slow"]
 fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
     let mut fixture = Fixture::new(13);
-    fixture.write(20..60);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(20..60);
     fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
     let bytes = fixture.bytes_out();
     let references = fixture.references_out();
@@ -399,9 +399,7 @@ fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
 #[ignore = "slow"]
 fn broker_without_bucket_access_falls_back_and_recovers() {
     let mut fixture = Fixture::new(14);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     let disconnected = 1;
     let leader = 0;
     let name = fixture.cluster.brokers[disconnected].machine.name();
@@ -509,9 +507,7 @@ fn stalled_upload_does_not_delay_other_uploads() {
 #[ignore = "slow"]
 fn outage_of_one_bucket_affects_only_leaders_that_use_it() {
     let mut fixture = Fixture::with(29, vec![("remote.wal.storage.url", TWO_BUCKETS.to_owned())]);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     assert_eq!(
         [0, 1].map(|broker| fixture.buckets_of(broker)),
         [[0], [1]],
@@ -562,9 +558,7 @@ fn broker_uses_another_bucket_if_its_own_is_down_at_registration() {
 #[ignore = "slow"]
 fn missing_object_falls_back_only_for_its_records() {
     let mut fixture = Fixture::new(15);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     let bytes = fixture.bytes_out();
     let hidden = hide_next_object(&fixture.cluster, 0);
     fixture.run_in_sync(SECOND * 3);
@@ -595,9 +589,7 @@ fn hide_next_object(cluster: &Cluster, broker: usize) -> ObjectKey {
 #[ignore = "slow"]
 fn unresponsive_bucket_does_not_block_producers() {
     let mut fixture = Fixture::new(16);
-    fixture.write(5..15);
-    fixture.run_for(SECOND * 2);
-    fixture.assert_uses_remote_wal();
+    fixture.write_through_remote_wal(5..15);
     let bytes = fixture.bytes_out();
     fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = SECOND * 20);
     fixture.run_for(SECOND * 2);
@@ -616,16 +608,12 @@ fn unresponsive_bucket_does_not_block_producers() {
 fn wal_objects_expire_and_logs_keep_their_records() {
     let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let mut cluster = Cluster::started(41, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("aging", 1, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    cluster.create_topic("aging", 1, 2, &[("min.insync.replicas", "2")]);
     let tp: TopicPartition = ("aging".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);
-    let running =
-        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
-    cluster.spawn_awaited(&history, running);
+    cluster.spawn_producer(&history, writing);
     cluster.world.run_for(SECOND);
     let early = cluster.objects();
     assert!(early.len() > 10, "{} objects", early.len());
@@ -665,9 +653,7 @@ fn clock_jumps_do_not_affect_object_expiry() {
 fn objects_of_dead_broker_are_deleted_by_another() {
     let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let mut cluster = Cluster::started(43, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("left", 2, 2, &[]).await };
-    cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    cluster.create_topic("left", 2, 2, &[]);
     let partitions: Vec<TopicPartition> = (0..2).map(|partition| ("left".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &partitions);
     let history = History::new();
