@@ -558,7 +558,7 @@ def test_acls_are_copied_between_clusters_with_tls_and_sasl(sandbox):
     primary, standby = (SecuredCluster(sandbox).start_all() for _ in range(2))
     primary.create_topic("orders", 1)
     for topic in ("orders", "other"):
-        primary.admin("acl", "create", "--principal", "alice", "--consumer", "--topic", topic, "--group", "read-records")
+        primary.admin("acl", "create", "--principal", "alice", "--consumer", "--topic", topic, "--group", "readers")
     produce(primary.bootstrap, "orders", range(10), config=primary.client_config("admin"))
     source = ["--source-config", primary.admin_properties]
     alice = sandbox.write_properties("alice", standby.client_config("alice"))
@@ -569,7 +569,7 @@ def test_acls_are_copied_between_clusters_with_tls_and_sasl(sandbox):
     def names():
         return {acl["name"] for acl in standby.admin("acl", "list")}
 
-    wait_for("the ACLs", lambda: names() == {"orders", "read-records"}, 60)
+    wait_for("the ACLs", lambda: names() == {"orders", "readers"}, 60)
     standby.admin("mirror", "promote", "--all", "--yes", *source)
     records = read_records(standby.bootstrap, "orders", config=standby.client_config("alice"))
     assert records == read_records(primary.bootstrap, "orders", config=primary.client_config("alice"))

@@ -1,5 +1,5 @@
-//! Runs more partitions than fit in the memory for log tails. The tails of idle partitions must
-//! be evicted. Also replicates batches that are larger than a follower's share of that memory.
+//! Runs more partitions than fit in the memory for log tails, and replicates batches that are larger than a follower's
+//! share of it. Also checks that the read cache borrows only unused memory.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use sakia_protocol::batch::{BatchBuilder, Compression};
 
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
-use crate::harness::client::{KafkaClient, ProduceParams};
+use crate::harness::client::{FetchParams, KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::encode;
 
@@ -73,4 +73,41 @@ fn follower_with_more_shards_replicates_batches_above_its_share_of_memory() {
     };
     let offsets = cluster.run_client(TIMEOUT, writing);
     assert_eq!(offsets.expect("both batches should be acknowledged"), [0, 1]);
+}
+
+#[test]
+fn read_cache_borrows_unused_memory_and_returns_it_to_the_tails() {
+    const BATCHES: i64 = 96;
+    const BATCH_BYTES: usize = 512 << 10;
+    let mut spec = ClusterSpec { brokers: 1, shards: 1, ..ClusterSpec::default() };
+    spec.adjust_config = Some(|config| config.memory.budget_bytes = 32 << 20);
+    let cluster = Cluster::started(11, &spec);
+    cluster.create_topic("orders", 1, 1, &[("remote.wal.storage.enable", "false")]);
+    let write = || {
+        let kafka = KafkaClient::new("writer", &cluster.hosts());
+        let batch = encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![7; BATCH_BYTES])]);
+        let writing = async move {
+            for _ in 0..BATCHES {
+                kafka.send("orders", &batch).await;
+            }
+        };
+        cluster.run_client(TIMEOUT, writing).expect("all records should be acknowledged");
+    };
+    let cached_mib = || cluster.metric("sakia_read_cache_bytes", "") >> 20;
+    write();
+    // The tail of an idle log is released.
+    cluster.world.run_for(TIMEOUT);
+    let kafka = KafkaClient::new("reader", &cluster.hosts());
+    let reading = async move {
+        let (id, _) = kafka.partition("orders", 0).await.expect("metadata should be available");
+        for offset in 0..BATCHES {
+            let read = FetchParams { id, partition: 0, offset, leader_epoch: -1, bytes_max: 1, rack: "" };
+            kafka.fetch(1, read).await.expect("request should complete");
+        }
+    };
+    cluster.run_client(TIMEOUT, reading).expect("all records should be read");
+    assert!((12..=16).contains(&cached_mib()), "{} MiB", cached_mib());
+    write();
+    cluster.world.run_for(Duration::from_secs(2));
+    assert!((1..=9).contains(&cached_mib()), "{} MiB", cached_mib());
 }

@@ -100,7 +100,7 @@ impl RuleContext<'_> {
         if *field == OPERATIONS_NOT_REQUESTED {
             return;
         }
-        let is_hidden = resource_type == ResourceType::Cluster && !self.authorize_cluster(AclOperation::Describe);
+        let is_hidden = resource_type == ResourceType::Cluster && !self.has_cluster_permission(AclOperation::Describe);
         *field = if is_hidden { 0 } else { self.authorized_operations(resource_type, name) };
     }
 }
