@@ -211,6 +211,13 @@ def test_console_starts_before_the_brokers_and_requires_its_token(sandbox):
 
 
 @pytest.mark.full
+def test_console_does_not_share_a_port_with_another_process(cluster):
+    for address in (f"127.0.0.1:{cluster.console_port}", cluster.address(1)):
+        result = run_binary("sakia", "console", "-b", cluster.bootstrap, "--listen", address, timeout=30)
+        assert result.returncode == 2 and "console.listen" in result.stderr, address
+
+
+@pytest.mark.full
 def test_console_does_not_offer_its_certificate_to_anonymous_visitors(sandbox):
     ca = CertificateAuthority(sandbox.path / "tls")
     stores = {"ssl.keystore.location": ca.pem_keystore("console"), "ssl.truststore.location": ca.certificate}

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
+use sakia_config::{BROKER_KEYS, find_key};
 use sakia_schemas::{RegistryConfigError, SchemaRegistryConfig};
 use sakia_security::config::{ClientAuth, ClientSecurityConfig, HttpSecurityConfig, SecurityConfigErrors};
 
@@ -38,6 +39,15 @@ fn invalid(key: &str, reason: &'static str) -> ConsoleConfigError {
     ConsoleConfigError::Invalid { key: key.to_owned(), reason }
 }
 
+/// Returns whether a key is meant for the console but has no effect, so that a typo cannot weaken its protection.
+fn is_unknown(key: &str) -> bool {
+    match key.strip_prefix("console.") {
+        Some(name) if name.starts_with("ssl.") => find_key(BROKER_KEYS, name).is_none(),
+        Some(_) => ![LISTEN_KEY, ALLOWED_HOSTS, RECORDS, TOKEN].contains(&key),
+        None => key.starts_with("http.console."),
+    }
+}
+
 /// Whether the record browser is available.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RecordAccess {
@@ -51,7 +61,8 @@ pub struct ConsoleConfig {
     pub(crate) bootstrap_servers: Vec<Address>,
     /// How the console itself connects to brokers.
     pub(crate) client: ClientSecurityConfig,
-    pub(crate) address: SocketAddr,
+    /// The address on which the console listens.
+    pub address: SocketAddr,
     pub(crate) http: HttpSecurityConfig,
     pub(crate) allowed_hosts: Vec<String>,
     pub(crate) records: RecordAccess,
@@ -67,9 +78,7 @@ impl ConsoleConfig {
         bootstrap_servers: Vec<(String, u16)>,
         properties: &BTreeMap<String, String>,
     ) -> Result<Self, ConsoleConfigError> {
-        let is_known =
-            |key: &str| [LISTEN_KEY, ALLOWED_HOSTS, RECORDS, TOKEN].contains(&key) || key.starts_with("console.ssl.");
-        if let Some(key) = properties.keys().find(|key| key.starts_with("console.") && !is_known(key)) {
+        if let Some(key) = properties.keys().find(|key| is_unknown(key)) {
             return Err(invalid(key, "is not a setting of the console; `sakia console --help` lists them"));
         }
         let value = |key: &str| properties.get(key).map(|value| value.trim());
@@ -139,7 +148,14 @@ pub(crate) mod tests {
 
     #[test]
     fn invalid_and_misspelled_keys_are_named() {
-        for pair in ["console.auth.tokn=t", "console.records=no", "console.listen=80", "console.allowed.hosts=a:1"] {
+        for pair in [
+            "console.auth.tokn=t",
+            "console.ssl.client.auht=required",
+            "http.console.records.enable=false",
+            "console.records=no",
+            "console.listen=80",
+            "console.allowed.hosts=a:1",
+        ] {
             let message = read(pair).err().unwrap().to_string();
             assert!(message.starts_with(pair.split('=').next().unwrap()), "{message}");
         }

@@ -146,7 +146,9 @@ impl Router {
             return Err(PageError::Unavailable("The console is busy with other pages. Try again shortly.".to_owned()));
         };
         if let Err(error) = context.load_metadata().await {
-            if !context.use_latest_metadata() {
+            // The other pages would show their lack of data as an empty list.
+            let shows_metadata = ["/", "/brokers", "/broker", "/topics", "/topic"].contains(&route.path);
+            if !(shows_metadata && context.use_latest_metadata()) {
                 return Err(error.into());
             }
             context.notice(Level::Error, format!("{error} This page shows the last known brokers and topics."));

@@ -6,11 +6,12 @@ use clap::Args;
 use sakia_cli::ConnectionArgs;
 use sakia_cli::error::CliError;
 use sakia_cli::stop::{self, Input};
+use sakia_config::Listener;
 use sakia_console::{ConsoleConfig, LISTEN_KEY, StartError};
 use sakia_io::{DriverKind, ShardSpec, Spawner, ThreadSpawner};
 use tracing::info;
 
-use crate::logging;
+use crate::{listeners, logging};
 
 const EXAMPLES: &str = "\
 If the client properties use SASL, visitors log in as Kafka users, and the console's own user only
@@ -58,7 +59,11 @@ pub(crate) fn run(args: &ConsoleArgs) -> Result<(), CliError> {
         return Err(CliError::invalid("name a broker with -b"));
     }
     let servers = addresses.iter().map(|address| (address.host().to_owned(), address.port())).collect();
-    let config = ConsoleConfig::new(servers, &properties).map_err(CliError::invalid)?;
+    let mut config = ConsoleConfig::new(servers, &properties).map_err(CliError::invalid)?;
+    let host = config.address.ip().to_string();
+    let mut listener = Listener { name: LISTEN_KEY.to_owned(), host, port: config.address.port() };
+    let _port = listeners::reserve(&mut listener)?;
+    config.address.set_port(listener.port);
     // The console gains nothing from io_uring, which many containers forbid.
     sakia_io::select_driver(Some(DriverKind::Epoll)).map_err(CliError::failed)?;
     let (sender, events) = mpsc::channel();

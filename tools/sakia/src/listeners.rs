@@ -108,7 +108,7 @@ fn resolve(listener: &Listener) -> Result<SocketAddr, CliError> {
 
 /// Replaces a host name with its address and port 0 with a free port, and reserves the result. If the shards bound port
 /// 0 themselves, each would get a different port.
-fn reserve(listener: &mut Listener) -> Result<PortLock, CliError> {
+pub(crate) fn reserve(listener: &mut Listener) -> Result<PortLock, CliError> {
     let requested = resolve(listener)?;
     let name = &listener.name;
     let taken = || CliError::invalid(format!("port {} ({name}) is in use by another process", requested.port()));

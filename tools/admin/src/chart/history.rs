@@ -107,7 +107,7 @@ impl HistoryChart {
         let empty = if metrics.brokers.is_empty() {
             "No broker has responded."
         } else if metrics.rates("").iter().all(Option::is_none) {
-            "The brokers have not recorded enough data yet."
+            "The console has too few samples. If that lasts, see its log."
         } else {
             IDLE
         };
