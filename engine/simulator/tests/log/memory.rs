@@ -85,8 +85,8 @@ fn read_cache_borrows_unused_memory_and_returns_it_to_the_tails() {
     cluster.create_topic("orders", 1, 1, &[("remote.wal.storage.enable", "false")]);
     let write = || {
         let kafka = KafkaClient::new("writer", &cluster.hosts());
-        let batch = encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![7; BATCH_BYTES])]);
         let writing = async move {
+            let batch = encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![7; BATCH_BYTES])]);
             for _ in 0..BATCHES {
                 kafka.send("orders", &batch).await;
             }
