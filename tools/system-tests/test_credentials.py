@@ -1,9 +1,7 @@
 """Credentials and certificates that change while a node runs, and a company CA with a P-521 key."""
 
 import contextlib
-import http.server
 import ssl
-import threading
 import urllib.error
 import urllib.request
 
@@ -11,6 +9,7 @@ import pytest
 
 from support import confluent
 from support.cluster import CREDENTIALS, EmbeddedBucketCluster, ServerCluster, aws_variables, http_get, run_binary
+from support.http_stub import HttpStub
 from support.security import CertificateAuthority
 from support.wait import wait_for
 
@@ -38,21 +37,12 @@ def https_bucket(ca, version=ssl.TLSVersion.TLSv1_3):
     """Denies every request with OpenSSL. Yields the URL, and the paths of the requests so far."""
     paths = []
 
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def do_GET(self):
-            paths.append(self.path)
-            self.send_error(403)
+    def deny(request, _body):
+        paths.append(request.path)
+        return 403, ""
 
-        do_PUT = do_GET
-
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.maximum_version = version
-    context.load_cert_chain(ca.pem_keystore("bucket"))
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"https://127.0.0.1:{server.server_port}", paths
-        server.shutdown()
+    with HttpStub(deny, ca.pem_keystore("bucket"), version) as stub:
+        yield stub.url, paths
 
 
 def test_brokers_report_wrong_credentials_and_reload_the_profile(sandbox):

@@ -1,14 +1,12 @@
 """A broker that cannot work refuses to start with a one-line error, and survives an object store that does not work."""
 
 import contextlib
-import http.server
 import os
 import pathlib
 import re
 import shutil
 import socket
 import tempfile
-import threading
 import time
 
 import pytest
@@ -17,6 +15,7 @@ from support import messages
 from support.broker import BrokerUnderTest
 from support.cluster import CONTROLLER, ServerCluster, aws_variables, run_binary, spawn_server
 from support.environment import missing_prerequisite
+from support.http_stub import HttpStub
 from support.protocol import batches
 from support.protocol.client import LATEST, Connection
 from support.scale import latency_bound
@@ -164,37 +163,12 @@ def test_brokers_replicate_directly_if_the_store_is_unreachable(sandbox):
         cluster.stop_node(node, timeout=latency_bound(STOP_TIME))
 
 
-class FailingS3Handler(http.server.BaseHTTPRequestHandler):
-    """Responds to every request with the same S3 error."""
-
-    protocol_version = "HTTP/1.1"
-
-    def respond(self):
-        self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        status, code = self.server.error
-        body = f'<?xml version="1.0"?><Error><Code>{code}</Code><Message>no</Message></Error>'.encode()
-        self.send_response(status)
-        self.send_header("Content-Type", "application/xml")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    do_DELETE = do_GET = do_POST = do_PUT = respond
-
-    def log_message(self, *_):
-        pass
-
-
 @contextlib.contextmanager
 def failing_store(status, code):
     """Runs an S3 endpoint that always fails, and yields its port."""
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), FailingS3Handler) as server:
-        server.error = status, code
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield server.server_port
-        finally:
-            server.shutdown()
+    error = f'<?xml version="1.0"?><Error><Code>{code}</Code><Message>no</Message></Error>'
+    with HttpStub(lambda *_: (status, error)) as stub:
+        yield stub.port
 
 
 @pytest.mark.parametrize(

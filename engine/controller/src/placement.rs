@@ -269,13 +269,11 @@ mod tests {
         let brokers = Brokers::current(image);
         let partition =
             |replicas: Vec<BrokerId>| initial_partition_state(&replicas, WalAck::Replica, ranking, &brokers).unwrap();
-        let topic = TopicImage {
-            id: TopicId::from_bytes([number; 16]),
-            name: format!("topic{number}"),
-            configs: Configs::new(),
-            was_tiering_disabled: false,
-            partitions: placed.into_iter().map(partition).collect(),
-        };
+        let topic = TopicImage::new(
+            TopicId::from_bytes([number; 16]),
+            format!("topic{number}"),
+            placed.into_iter().map(partition).collect(),
+        );
         image.apply(MetadataIndex::new(1), &TopicCreated { topic: topic.into() }.into());
     }
 

@@ -574,6 +574,11 @@ impl Image {
 }
 
 impl TopicImage {
+    /// Returns a topic without configuration overrides.
+    pub fn new(id: TopicId, name: impl Into<String>, partitions: Vec<PartitionImage>) -> Self {
+        Self { id, name: name.into(), configs: Configs::new(), was_tiering_disabled: false, partitions }
+    }
+
     /// Returns the IDs of the topic's partitions, in index order.
     pub fn keys(&self) -> impl Iterator<Item = TopicIdPartition> + use<> {
         let topic_id = self.id;

@@ -30,11 +30,11 @@ use sakia_store::SimulatedBucket;
 use crate::checkers::checks::validate_object;
 use crate::checkers::coverage::{self, Check};
 use crate::checkers::history::{History, TopicPartition, record_name};
+use crate::harness::SECOND;
 use crate::harness::client::{ClientError, KafkaClient};
 use crate::harness::cluster::{Cluster, LOG_DIR, is_label, key_space};
 use crate::harness::stored_log::{Journals, base_offset, dir_name};
 
-const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads each sequenced WAL stream up to its first missing object or seal.

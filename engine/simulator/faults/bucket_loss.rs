@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use sakia_io::sim::Random;
 
+use crate::harness::SECOND;
 use crate::harness::scenario::{Fault, Scenario, Step};
-
-const SECOND: Duration = Duration::from_secs(1);
 
 impl Scenario {
     /// In some scenarios with `remote.wal.ack=object`, cuts one broker off the bucket until about the time at which it

@@ -5,11 +5,10 @@ use std::time::Duration;
 use sakia_io::sim::{Crash, Random};
 
 use crate::checkers::history::TopicPartition;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::scenario::{Fault, Scenario, Simulation, Step, TIERED_TOPIC, Topic};
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Separates the random stream of this module from that of the rest of a seed's scenario.
 const STREAM: u64 = 0x74_616b_656f_7672;

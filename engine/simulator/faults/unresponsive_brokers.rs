@@ -7,12 +7,11 @@ use sakia_io::sim::{DiskHang, Random};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::Cluster;
 use crate::harness::scenario::{Scenario, Simulation, Step, Topic};
 use crate::workloads::producer::{self, Workload};
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Separates the random stream of this module from that of the rest of a seed's scenario.
 const STREAM: u64 = 0x7374_616c_6c73;

@@ -7,11 +7,10 @@ use sakia_io::{fs, sleep};
 use sakia_protocol::messages::metadata::MetadataRequest;
 
 use crate::checkers::checks::RECOVERY_TIMEOUT;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, LOG_DIR, Node};
 use crate::harness::scenario::{Fault, RUN_DURATION, Scenario, Simulation, Step, Topic};
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Separates the random stream of these faults from that of the rest of a seed's scenario.
 const STREAM: u64 = 0x76_6f6c_756d_6573;

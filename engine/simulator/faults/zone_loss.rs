@@ -5,11 +5,10 @@ use std::time::Duration;
 use sakia_io::sim::Random;
 use sakia_store::simulated::Availability;
 
+use crate::harness::SECOND;
 use crate::harness::cluster::{THREE_BUCKETS, TWO_BUCKETS};
 use crate::harness::scenario::{Endpoint, Fault, Scenario, Step, Topic};
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Separates the random stream of this module from that of the rest of a seed's scenario.
 const STREAM: u64 = 0x7a_6f6e_6573;

@@ -11,11 +11,9 @@ use sakia_io::sim::Random;
 use usize_cast::IntoUsize;
 
 use crate::harness::scenario::{Endpoint, Fault, RUN_DURATION, Scenario, Step, TIERED_TOPIC, Topic};
+use crate::harness::{MS, SECOND};
 use crate::workloads::fleet::{Delivery, Fleet};
 use crate::workloads::relays::RELAY;
-
-const MS: Duration = Duration::from_millis(1);
-const SECOND: Duration = Duration::from_secs(1);
 
 /// The time for which a wide scenario builds up state before its random faults begin.
 const WARM_UP: Duration = Duration::from_secs(3);

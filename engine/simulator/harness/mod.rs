@@ -23,3 +23,10 @@ pub mod scenario_builder;
 pub mod stored_log;
 pub mod trace;
 pub mod txn_client;
+
+use std::time::Duration;
+
+pub const MS: Duration = Duration::from_millis(1);
+pub const SECOND: Duration = Duration::from_secs(1);
+pub const MINUTE: Duration = Duration::from_mins(1);
+pub const HOUR: Duration = Duration::from_hours(1);

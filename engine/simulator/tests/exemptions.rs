@@ -1,17 +1,14 @@
 //! The exemptions of the checkers cover only the records that their cause can have affected.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use sakia_io::sim::Crash;
 
 use crate::checkers::checks;
 use crate::checkers::history::Acks;
+use crate::harness::SECOND;
 use crate::harness::scenario::{Fault, Simulation};
 use crate::harness::scenario_builder::MinIsr;
 use crate::tests::coordinators::txn_scenarios::quiet;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns the end of the first partition's log on a broker's disk.
 fn log_end(run: &Simulation, broker: usize) -> i64 {

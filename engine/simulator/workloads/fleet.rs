@@ -21,13 +21,12 @@ use usize_cast::{FromUsize, IntoUsize};
 
 use crate::checkers::coverage::{self, Check};
 use crate::checkers::history::{Acks, History, TopicPartition, UnretriedBatch};
+use crate::harness::MS;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::client_config::{ClientConfig, JAVA_CLIENT};
 use crate::harness::scenario::{Scenario, Simulation};
 use crate::workloads::consumer::{self, Consumer, FetchSource};
 use crate::workloads::producer::{allocate_producer_id, encode, random_value, record_sent};
-
-const MS: Duration = Duration::from_millis(1);
 
 /// Producers that behave alike.
 #[derive(Clone, Debug)]

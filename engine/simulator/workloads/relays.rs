@@ -5,10 +5,8 @@ use std::time::Duration;
 use sakia_io::sim::Random;
 
 use crate::harness::scenario::{RUN_DURATION, Scenario, Step};
+use crate::harness::{MS, SECOND};
 
-const SECOND: Duration = Duration::from_secs(1);
-
-const MS: Duration = Duration::from_millis(1);
 pub const RELAY: &str = "remote.wal.relay.enable";
 
 /// Separates the random stream of the relays from that of the rest of a seed's scenario.

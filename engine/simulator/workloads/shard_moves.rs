@@ -8,9 +8,8 @@ use sakia_io::sleep;
 use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
 
 use crate::checkers::history::{History, TopicPartition};
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Moves random partitions to random shards of random brokers until the run ends. A move may fail.
 pub async fn run(

@@ -15,11 +15,10 @@ use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 
 use crate::checkers::history::{Acks, CleanupPolicy, History, TopicPartition};
 use crate::checkers::txn_checker::{Outcome, writer_name};
+use crate::harness::MS;
 use crate::harness::client::KafkaClient;
 use crate::harness::txn_client::{TxnBatch, TxnClient, TxnError};
 use crate::workloads::producer;
-
-const MS: Duration = Duration::from_millis(1);
 
 /// The workload of one transactional application.
 #[derive(Clone, Debug)]

@@ -100,6 +100,8 @@ pub(crate) struct RemoteReadCache {
     handle: StoreHandle,
     key_space: OnceCell<TieredKeySpace>,
     max_bytes: Cell<usize>,
+    /// What the memory budget allows. It is less than `max_bytes` while pinned entries keep the cache from shrinking.
+    target_bytes: Cell<usize>,
     quota: Arc<RateLimiter>,
     entries: RefCell<Entries>,
     /// The downloads that have not been admitted, oldest first. `run_queue` runs while this is not empty, and is the
@@ -172,6 +174,7 @@ impl RemoteReadCache {
             handle,
             key_space: OnceCell::new(),
             max_bytes: Cell::new(max_bytes),
+            target_bytes: Cell::new(max_bytes),
             quota,
             entries: RefCell::default(),
             queue: RefCell::default(),
@@ -209,15 +212,12 @@ impl RemoteReadCache {
     /// remains spare, so a single reader gets half of the cache and many readers get equal shares.
     pub fn has_spare(&self, requester: &Requester, held_bytes: usize, length: usize) -> bool {
         let pinned = self.entries.borrow_mut().pinned_bytes();
-        let spare = self.unreserved_bytes().saturating_sub(pinned + length);
-        held_bytes + length <= (2 * spare).min(self.max_bytes.get() / 2)
+        let target_bytes = self.target_bytes.get();
+        let spare = unreserved_part(target_bytes).saturating_sub(pinned + length);
+        held_bytes + length <= (2 * spare).min(target_bytes / 2)
             && self.queue.borrow().is_empty()
             && self.quota.throttle_time(now().as_duration()).is_zero()
             && requester.throttle_time().is_zero()
-    }
-
-    fn unreserved_bytes(&self) -> usize {
-        self.max_bytes.get() - self.max_bytes.get() / RESERVE_DIVISOR
     }
 
     /// Looks up the manifest of a segment, and downloads it on a miss. `wake` is called when the caller should retry.
@@ -285,7 +285,7 @@ impl RemoteReadCache {
     pub fn pin(&self, requester: &Requester, remote: &RemoteSegment, offset: Offset) {
         let Some(key) = self.extent_key(requester, remote, offset) else { return };
         let mut entries = self.entries.borrow_mut();
-        let spare = self.unreserved_bytes().saturating_sub(entries.pinned_bytes());
+        let spare = unreserved_part(self.target_bytes.get()).saturating_sub(entries.pinned_bytes());
         entries.update(key, |entry| {
             entry.is_pinned |= entry.size <= spare / 2;
             entry.connection_id = requester.connection_id;
@@ -454,7 +454,7 @@ impl RemoteReadCache {
         }
         let mut entries = self.entries.borrow_mut();
         let reserve = self.max_bytes.get() / RESERVE_DIVISOR;
-        let reserve_used = entries.pinned_bytes().saturating_sub(self.unreserved_bytes());
+        let reserve_used = entries.pinned_bytes().saturating_sub(unreserved_part(self.max_bytes.get()));
         // Waiting for space is backpressure. The limit is reached only when records are evicted before they are read.
         self.metrics.cache_limit.record(reserve_used.min(reserve.saturating_sub(1)), reserve);
         let size = download.size();
@@ -527,6 +527,7 @@ impl RemoteReadCache {
     /// Moves the capacity towards `target_bytes`. It shrinks only as far as the pinned entries leave the reserve free,
     /// so that a fetch can still download what it waits for. Read-ahead pauses until it has reached the target.
     pub fn set_capacity(&self, target_bytes: usize) {
+        self.target_bytes.set(target_bytes);
         let mut entries = self.entries.borrow_mut();
         let needed_bytes = entries.pinned_bytes() / (RESERVE_DIVISOR - 1) * RESERVE_DIVISOR;
         self.max_bytes.set(target_bytes.max(needed_bytes.min(self.max_bytes.get())));
@@ -625,6 +626,10 @@ impl RemoteReadCache {
         let offsets = download.offsets.clone();
         Ok(EntryState::Extent(Rc::new(Extent { segment, offsets, bytes, aborted: download.aborted.clone() })))
     }
+}
+
+fn unreserved_part(capacity_bytes: usize) -> usize {
+    capacity_bytes - capacity_bytes / RESERVE_DIVISOR
 }
 
 #[cfg(test)]

@@ -153,6 +153,9 @@ impl Router {
             }
             context.notice(Level::Error, format!("{error} This page shows the last known brokers and topics."));
         }
+        if context.metadata().lacks_reassignments {
+            context.notice(Level::Warning, "No controller has listed the reassignments in progress.");
+        }
         (route.render)(context).await
     }
 
@@ -173,7 +176,7 @@ impl Router {
             username => form.username,
             error => error.as_ref().map(LoginError::to_string),
             is_https => self.services.config.http.tls.is_some(),
-            accepts_tokens => self.authenticator.accepts_tokens().await,
+            accepts_tokens => self.authenticator.accepts_tokens(!is_post).await,
         };
         let mut page = Page::new("login.html", "Log in", view).without_refresh();
         page.status = error.as_ref().map_or(StatusCode::OK, LoginError::status);

@@ -77,6 +77,7 @@ fn exit_with_usage(error: &clap::Error) -> ! {
     }
     if std::env::args_os().skip(1).take(2).eq(["cluster", "validate"]) {
         eprintln!("sakia: `sakia cluster validate` is now `sakia selftest --faults`");
+        std::process::exit(error.exit_code());
     }
     error.exit()
 }

@@ -1,13 +1,11 @@
 """An OAuth identity provider on the loopback interface, with a JWKS and the client credentials grant over HTTPS."""
 
 import base64
-import http.server
 import json
-import ssl
 import subprocess
-import threading
 import time
 
+from support.http_stub import HttpStub
 from support.security import openssl
 
 AUDIENCE = "kafka"
@@ -18,7 +16,7 @@ def _base64url(data):
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
-class IdentityProvider:
+class IdentityProvider(HttpStub):
     """Serves `/jwks` and `/token` while it is used as a context manager. A token's subject is the client ID."""
 
     def __init__(self, ca):
@@ -27,43 +25,15 @@ class IdentityProvider:
         modulus = subprocess.check_output(["openssl", "rsa", "-in", self.key, "-noout", "-modulus"], text=True)
         key = {"kty": "RSA", "kid": "1", "e": "AQAB", "n": _base64url(bytes.fromhex(modulus.split("=")[1]))}
         self.jwks = {"keys": [key]}
-        provider = self
+        super().__init__(self.respond, ca.pem_keystore("identity-provider"))
 
-        class Handler(http.server.BaseHTTPRequestHandler):
-            def do_GET(self):
-                self.respond(200, provider.jwks)
-
-            def do_POST(self):
-                self.rfile.read(int(self.headers["Content-Length"]))
-                client, secret = base64.b64decode(self.headers["Authorization"].split()[1]).decode().split(":")
-                if secret == CLIENT_SECRET:
-                    self.respond(200, {"access_token": provider.token(client)})
-                else:
-                    self.respond(401, {"error": "invalid_client"})
-
-            def respond(self, status, document):
-                body = json.dumps(document).encode()
-                self.send_response(status)
-                self.send_header("Content-Length", str(len(body)))
-                self.end_headers()
-                self.wfile.write(body)
-
-            def log_message(self, *_):
-                pass
-
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(ca.pem_keystore("identity-provider"))
-        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.server.socket = context.wrap_socket(self.server.socket, server_side=True)
-        self.url = f"https://127.0.0.1:{self.server.server_port}"
-
-    def __enter__(self):
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-        return self
-
-    def __exit__(self, *_):
-        self.server.shutdown()
-        self.server.server_close()
+    def respond(self, request, _body):
+        if request.command == "GET":
+            return 200, json.dumps(self.jwks)
+        client, secret = base64.b64decode(request.headers["Authorization"].split()[1]).decode().split(":")
+        if secret != CLIENT_SECRET:
+            return 401, json.dumps({"error": "invalid_client"})
+        return 200, json.dumps({"access_token": self.token(client)})
 
     def token(self, subject, lifetime=600):
         now = int(time.time())

@@ -1,17 +1,17 @@
 """A schema registry on the loopback interface, with the part of Confluent's API that the tests need."""
 
 import base64
-import http.server
 import json
 import re
-import ssl
 import threading
 import urllib.parse
+
+from support.http_stub import HttpStub
 
 USER_INFO = "console:secret-of-the-registry"
 
 
-class SchemaRegistry:
+class SchemaRegistry(HttpStub):
     """Serves HTTPS with basic authentication while it is used as a context manager. Each subject has one version.
 
     Python's serializer registers a Protobuf schema as an encoded descriptor, which a registry returns as text.
@@ -22,42 +22,19 @@ class SchemaRegistry:
         self.proto_files, self.schemas, self.requests = proto_files, [], []
         self.is_responding = threading.Event()
         self.is_responding.set()
-        registry = self
-
-        class Handler(http.server.BaseHTTPRequestHandler):
-            def do_GET(self):
-                registry.requests.append(self.path)
-                registry.is_responding.wait()
-                body = self.rfile.read(int(self.headers["Content-Length"] or 0))
-                status, document = 401, {"error_code": 401}
-                if self.headers["Authorization"] == f"Basic {base64.b64encode(USER_INFO.encode()).decode()}":
-                    document = registry.handle(self.path.split("?")[0], body and json.loads(body))
-                    status, document = (200, document) if document else (404, {"error_code": 40403})
-                response = json.dumps(document).encode()
-                self.send_response(status)
-                self.send_header("Content-Length", str(len(response)))
-                self.end_headers()
-                self.wfile.write(response)
-
-            do_POST = do_GET
-
-            def log_message(self, *_):
-                pass
-
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(ca.pem_keystore("schema-registry"))
-        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.server.socket = context.wrap_socket(self.server.socket, server_side=True)
-        self.url = f"https://127.0.0.1:{self.server.server_port}"
-
-    def __enter__(self):
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-        return self
+        super().__init__(self.respond, ca.pem_keystore("schema-registry"))
 
     def __exit__(self, *_):
         self.is_responding.set()
-        self.server.shutdown()
-        self.server.server_close()
+        super().__exit__()
+
+    def respond(self, request, body):
+        self.requests.append(request.path)
+        self.is_responding.wait()
+        if request.headers["Authorization"] != f"Basic {base64.b64encode(USER_INFO.encode()).decode()}":
+            return 401, json.dumps({"error_code": 401})
+        document = self.handle(request.path.split("?")[0], body and json.loads(body))
+        return (200, json.dumps(document)) if document else (404, json.dumps({"error_code": 40403}))
 
     def handle(self, path, body):
         if match := re.fullmatch(r"/schemas/ids/(\d+)", path):

@@ -153,13 +153,7 @@ mod tests {
         let mut image = Image::default();
         for ((name, partitions), number) in topics.iter().zip(1..) {
             let partition = PartitionImage::new(vec![BrokerId::new(1)]);
-            let topic = TopicImage {
-                id: Uuid::from_bytes([number; 16]),
-                name: (*name).to_owned(),
-                configs: Configs::new(),
-                was_tiering_disabled: false,
-                partitions: vec![partition; *partitions],
-            };
+            let topic = TopicImage::new(Uuid::from_bytes([number; 16]), *name, vec![partition; *partitions]);
             image.apply(MetadataIndex::new(1), &TopicCreated { topic: Arc::new(topic) }.into());
         }
         image

@@ -326,13 +326,7 @@ mod tests {
         let partition = PartitionImage::new(Vec::new());
         let id = ORDERS_ID;
         let partitions = vec![partition; 2];
-        let topic = Arc::new(TopicImage {
-            id,
-            name: "orders".to_owned(),
-            configs: Configs::new(),
-            was_tiering_disabled: false,
-            partitions,
-        });
+        let topic = Arc::new(TopicImage::new(id, "orders", partitions));
         let mut image = Image::default();
         image.apply(MetadataIndex::new(1), &TopicCreated { topic }.into());
         image

@@ -281,14 +281,18 @@ fn create_topic(key: TopicIdPartition, partition: PartitionImage) -> Event {
 }
 
 fn create_topic_with(id: Uuid, partitions: Vec<PartitionImage>) -> Event {
-    let topic = TopicImage {
-        id,
-        name: TOPIC.to_owned(),
-        configs: BTreeMap::default(),
-        was_tiering_disabled: false,
-        partitions,
-    };
-    Event::from(TopicCreated { topic: Arc::new(topic) })
+    Event::from(TopicCreated { topic: Arc::new(TopicImage::new(id, TOPIC, partitions)) })
+}
+
+/// Returns an event that creates a topic with one partition, whose only in-sync replica is on the local broker.
+fn create_led_topic(key: TopicIdPartition, name: &str) -> Event {
+    let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
+    Event::from(TopicCreated { topic: Arc::new(TopicImage::new(key.topic_id, name, partitions)) })
+}
+
+/// Returns an event that creates a topic with one partition, which the local broker follows in the ISR.
+fn create_followed_topic(key: TopicIdPartition) -> Event {
+    create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))
 }
 
 /// Returns a metadata image with both brokers active and `events` applied.
@@ -507,9 +511,7 @@ fn follower_elected_during_truncation_appends_at_truncated_end() {
     let disk = harness.machine.disk();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker
-            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
-            .await;
+        broker.send_image(&[1], &[create_followed_topic(key)]).await;
         let fetch_state = next_fetch_state(&mut fetchers).await;
         let records = [leader_batch(5, 0, 0), leader_batch(5, 5, 0)].concat();
         // All ten records were committed, but the next leader was elected uncleanly and has only five.
@@ -544,9 +546,7 @@ fn checkpoint_after_truncation_does_not_exceed_log_end() {
     let saved_checkpoint = harness.checkpoint.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker
-            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
-            .await;
+        broker.send_image(&[1], &[create_followed_topic(key)]).await;
         let mut fetch_state = next_fetch_state(&mut fetchers).await;
         let records = [leader_batch(5, 0, 0), leader_batch(5, 5, 0)].concat();
         broker.replicate_records(&fetch_state, records.into(), 10).await;
@@ -571,9 +571,7 @@ fn follower_does_not_fetch_after_truncation_until_checkpoint_is_written() {
     let is_stopping = harness.is_stopping.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker
-            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
-            .await;
+        broker.send_image(&[1], &[create_followed_topic(key)]).await;
         let mut fetch_state = next_fetch_state(&mut fetchers).await;
         let records = [leader_batch(5, 0, 0), leader_batch(5, 5, 0)].concat();
         broker.replicate_records(&fetch_state, records.into(), 5).await;
@@ -593,9 +591,7 @@ fn replica_corrupt_below_truncation_point_resets_only_when_not_electable() {
     let disk = harness.machine.disk();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker
-            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
-            .await;
+        broker.send_image(&[1], &[create_followed_topic(key)]).await;
         let mut fetch_state = next_fetch_state(&mut fetchers).await;
         for base in [0, 5] {
             broker.replicate_records(&fetch_state, leader_batch(5, base, 0), 5).await;
@@ -630,19 +626,8 @@ fn time_to_open_logs(partitions: usize) -> Duration {
     harness.machine.disk().slow(Duration::from_millis(20));
     // Single-partition topics with chosen ids place all logs on one shard.
     let keys = (1..=u8::try_from(partitions).unwrap()).map(|number| partition_on_shard(1, number));
-    let created = keys.map(|key| {
-        let name = format!("topic-{}", key.topic_id.as_bytes()[0]);
-        let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
-        let topic = TopicImage {
-            id: key.topic_id,
-            name,
-            configs: BTreeMap::default(),
-            was_tiering_disabled: false,
-            partitions,
-        };
-        Event::from(TopicCreated { topic: Arc::new(topic) })
-    });
-    let created: Vec<Event> = created.collect();
+    let created: Vec<Event> =
+        keys.map(|key| create_led_topic(key, &format!("topic-{}", key.topic_id.as_bytes()[0]))).collect();
     let started = harness.world.now();
     harness.run(async move { broker.send_image(&[1], &created).await });
     harness.world.run_until(TEST_TIMEOUT, |_| applied.load(Ordering::Acquire) >= 0).unwrap();
@@ -667,21 +652,10 @@ fn failed_log_open_is_retried_while_other_logs_are_served() {
     let disk = harness.machine.disk();
     let bad = partition_on_shard(1, 1);
     let good = partition_on_shard(1, 2);
-    let named = |key: TopicIdPartition, name: &str| {
-        let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
-        let topic = TopicImage {
-            id: key.topic_id,
-            name: name.to_owned(),
-            configs: BTreeMap::default(),
-            was_tiering_disabled: false,
-            partitions,
-        };
-        Event::from(TopicCreated { topic: Arc::new(topic) })
-    };
     // Error 12 is `ENOMEM`.
     disk.fail_writes(sakia_io::sim::DiskFault::all().on("/bad-0").with(12));
     harness.run(async move {
-        broker.send_image(&[1], &[named(bad, "bad"), named(good, "good")]).await;
+        broker.send_image(&[1], &[create_led_topic(bad, "bad"), create_led_topic(good, "good")]).await;
         broker.produce(good, 2, Acks::All).await.expect("produce failed");
         sleep(Duration::from_secs(3)).await;
         assert!(applied.load(Ordering::Acquire) >= 0, "one unopened log must not block broker startup");
@@ -704,7 +678,7 @@ fn unwritable_log_dir_at_log_open_stops_the_process() {
     let key = partition_on_shard(1, 1);
     harness.machine.disk().fail_writes(sakia_io::sim::DiskFault::all());
     harness.run(async move {
-        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         broker.failure.wait().await;
     });
 }
@@ -891,7 +865,7 @@ fn former_leader_fetches_from_end_of_its_pending_appends() {
     let disk = harness.machine.disk();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[1], &[create_led_topic(key, TOPIC)]).await;
         broker.produce(key, 4, Acks::Leader).await.expect("produce failed");
         disk.slow(Duration::from_millis(100));
         broker.produce(key, 3, Acks::None).await.expect("produce failed");
@@ -958,7 +932,7 @@ fn new_topic_ignores_checkpoints_of_earlier_topic_with_same_name() {
     let broker = harness.broker.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         assert_eq!(broker.produce(key, 2, Acks::All).await.expect("produce failed").base_offset, at(0));
     });
 }
@@ -1165,7 +1139,7 @@ fn disk_failure_raises_failure_signal_and_halt_stops_shards() {
     let key = partition_on_shard(1, 1);
     let disk = harness.machine.disk();
     harness.run(async move {
-        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         broker.produce(key, 2, Acks::All).await.expect("produce failed");
         disk.fail_writes(sakia_io::sim::DiskFault::all());
         let response = broker.start_append(1, key, batch(1), Acks::Leader, Duration::from_secs(1)).await;
@@ -1238,7 +1212,7 @@ fn duplicate_partition_in_fetch_list_offsets_or_delete_records_is_processed_once
     let broker = harness.broker.clone();
     harness.run(async move {
         let key = partition_on_shard(1, 1);
-        broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[1], &[create_led_topic(key, TOPIC)]).await;
         broker.produce(key, 4, Acks::All).await.expect("produce failed");
         let peer = client();
         let limit = Duration::from_secs(5);
@@ -1264,7 +1238,7 @@ fn repeated_topic_in_metadata_or_describe_configs_causes_a_bounded_response() {
     let broker = harness.broker.clone();
     harness.run(async move {
         let key = partition_on_shard(1, 1);
-        broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[1], &[create_led_topic(key, TOPIC)]).await;
         let peer = client();
         let limit = Duration::from_secs(5);
         let topic = MetadataRequestTopic { name: Some(TOPIC.to_owned()), ..MetadataRequestTopic::default() };
@@ -1412,16 +1386,7 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
             sakia_io::fs::create_dir_all(dir.as_ref()).await.unwrap();
             let content = (0..40).flat_map(|number| leader_batch(500, number * 500, 0)).collect();
             sakia_io::fs::replace_file(format!("{dir}/00000000000000000000.log").as_ref(), content).await.unwrap();
-            let name = format!("topic{number}");
-            let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
-            let topic = TopicImage {
-                id: key.topic_id,
-                name,
-                configs: BTreeMap::default(),
-                was_tiering_disabled: false,
-                partitions,
-            };
-            created.push(Event::from(TopicCreated { topic: Arc::new(topic) }));
+            created.push(create_led_topic(*key, &format!("topic{number}")));
         }
         broker.send_image(&[1], &created).await;
         for key in &keys {
@@ -1472,9 +1437,7 @@ fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
         sakia_io::fs::create_dir_all("/data/orders-0".as_ref()).await.unwrap();
         let content = (0..400).flat_map(|number| leader_batch(5, number * 5, 0)).collect();
         sakia_io::fs::replace_file(file.as_ref(), content).await.unwrap();
-        broker
-            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
-            .await;
+        broker.send_image(&[1], &[create_followed_topic(key)]).await;
         let fetch_state = next_fetch_state(&mut fetchers).await;
         assert_eq!(fetch_state.fetch_offset, at(2000));
         broker
@@ -1651,7 +1614,7 @@ fn trailing_request_bytes_are_ignored_from_clients_and_rejected_from_replicas() 
     let key = partition_on_shard(0, 1);
     let broker = harness.broker.clone();
     harness.run(async move {
-        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         let stream = sakia_io::Stream::connect("broker", PORT).await.unwrap();
         // When librdkafka requests all topics, it sends one empty topic list and three trailing bytes.
         let body = MetadataRequest { topics: None, ..MetadataRequest::default() };
@@ -1689,7 +1652,7 @@ fn log_size_metric_is_removed_with_last_log_of_topic() {
     let series = "kafka_log_log_size{topic=\"orders\",partition=\"shard-1\"} ";
     let leading = broker.clone();
     harness.run(async move {
-        leading.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        leading.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         leading.produce(key, 3, Acks::All).await.expect("produce failed");
     });
     let published = scrape();
@@ -1712,7 +1675,7 @@ fn under_replicated_metric_is_reported_per_topic_without_per_partition_metrics()
     let broker = harness.broker.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");
     });
     harness.world.run_for(Duration::from_millis(1_100));
@@ -1729,7 +1692,7 @@ fn request_metrics_separate_time_phases_and_count_errors() {
     let broker = harness.broker.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");
         let peer = client();
         // This fetch is at the log end offset, so it waits for its full 20 ms.
@@ -1760,7 +1723,7 @@ fn consumer_and_follower_fetches_are_counted_separately() {
     let broker = harness.broker.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
-        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        broker.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");
         let peer = client();
         for _ in 0..2 {

@@ -56,13 +56,7 @@ fn context() -> Rc<ShardContext> {
 
 fn set_image(context: &ShardContext, offline_replicas: Vec<BrokerId>) {
     let partition = PartitionImage { offline_replicas, ..PartitionImage::new(vec![BROKER]) };
-    let topic = TopicImage {
-        id: KEY.topic_id,
-        name: "orders".to_owned(),
-        configs: BTreeMap::new(),
-        was_tiering_disabled: false,
-        partitions: vec![partition],
-    };
+    let topic = TopicImage::new(KEY.topic_id, "orders", vec![partition]);
     let mut image = Image::default();
     image.apply(MetadataIndex::new(1), &Event::from(TopicCreated { topic: Arc::new(topic) }));
     context.metadata.replace_image(image.index, image);

@@ -19,7 +19,7 @@ pub enum LoginError {
     #[error("the listener does not use SASL, or does not allow a re-authentication now")]
     HandshakeRejected(ErrorCode),
     #[error(
-        "the credentials were rejected with {error}: {}; check sasl.jaas.config and the peer's log",
+        "the credentials were rejected with {error}: {}; check them and the peer's log",
         PeerText::from(message.as_deref().unwrap_or_default())
     )]
     Rejected { error: ErrorCode, message: Option<String> },

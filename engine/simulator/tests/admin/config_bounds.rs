@@ -30,12 +30,12 @@ use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestPro
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use usize_cast::{FromUsize, IntoUsize};
 
+use crate::harness::SECOND;
 use crate::harness::client::{ClientError, CoordinatorType, KafkaClient, REQUEST_TIMEOUT, check_error_code};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 use crate::workloads::producer;
 
-const SECOND: Duration = Duration::from_secs(1);
 const GROUP: &str = "group";
 
 /// A step sends five requests in turn, each of which may wait for the longest upload interval of one second.

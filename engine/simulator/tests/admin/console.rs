@@ -2,7 +2,6 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sakia_console::ConsoleConfig;
@@ -17,13 +16,13 @@ use sakia_protocol::messages::describe_lag::{DescribeLagRequest, LagOffset};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 
+use crate::harness::SECOND;
 use crate::harness::client::{KafkaClient, PORT};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 use crate::tests::security::authorization::{AUTHORIZER_CONFIGS, USERS_PORT, add_acls, add_users_listener, run};
 use crate::workloads::producer;
 
-const SECOND: Duration = Duration::from_secs(1);
 const HTTP: [(&str, &str); 2] = [("http.host", "0.0.0.0"), ("http.port", "9644")];
 const CONSOLE: &str = "console";
 const RECORD: &str = "confidential";

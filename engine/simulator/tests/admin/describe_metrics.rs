@@ -1,16 +1,12 @@
 //! DescribeMetrics: the selection of families.
 
-use std::time::Duration;
-
 use sakia_io::sim::Crash;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
 
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::security::authorization::run;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 fn describe(cluster: &Cluster, prefixes: &[&str]) -> DescribeMetricsResponse {
     let name_prefixes = Some(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());

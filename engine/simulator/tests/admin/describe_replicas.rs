@@ -12,12 +12,10 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::tiered::tier;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
     let kafka = KafkaClient::new("admin", &cluster.hosts());

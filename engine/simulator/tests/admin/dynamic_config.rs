@@ -11,11 +11,11 @@ use sakia_protocol::messages::describe_producers::{DescribeProducersRequest, Top
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History};
 use crate::faults::config_changes::ConfigChange;
+use crate::harness::SECOND;
 use crate::harness::client::{KafkaClient, ProduceParams, REQUEST_TIMEOUT};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::{Workload, encode};
 
-const SECOND: Duration = Duration::from_secs(1);
 const MIN_INSYNC: &str = "min.insync.replicas";
 const INTERVAL: &str = "remote.wal.log.manager.combiner.task.interval.ms";
 

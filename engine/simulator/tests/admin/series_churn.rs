@@ -1,17 +1,15 @@
 //! The series of a deleted topic leave the metrics, so that they never use up the series limit.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::generator::TIERED_STORAGE_CONFIGS;
 use crate::workloads::producer::encode;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns the node, name and labels of every series that has a topic label. The cost of reads from a deleted topic
 /// remains in one set of series for all of them, which is left out.

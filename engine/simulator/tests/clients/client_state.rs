@@ -15,11 +15,11 @@ use sakia_protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
 };
 
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::encode;
 
-const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Starts two brokers with the topics `flooded` and `quiet`, which broker 1 leads and broker 2 follows.

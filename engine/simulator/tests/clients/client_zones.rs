@@ -1,7 +1,5 @@
 //! Brokers infer the zones of clients, direct consumers to a replica there, and count the traffic that crosses zones.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
@@ -10,12 +8,12 @@ use sakia_protocol::messages::fetch::{FetchRequest, PartitionData};
 
 use crate::checkers::checks;
 use crate::faults::config_changes::ConfigChange;
+use crate::harness::SECOND;
 use crate::harness::client::{FetchParams, KafkaClient, REQUEST_TIMEOUT};
 use crate::harness::client_config::{ClientConfig, JAVA_CLIENT};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::encode;
 
-const SECOND: Duration = Duration::from_secs(1);
 const RANGES: &str = "client.zone.address.ranges";
 const TOPIC: &str = "orders";
 const VALUE_BYTES: u64 = 50_000;

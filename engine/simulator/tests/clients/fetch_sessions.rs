@@ -17,12 +17,12 @@ use sakia_protocol::messages::fetch::{
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, FollowerFetchState, PartitionDelta, WalRequest};
 
 use crate::checkers::checks;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer;
 
 const IDLE_PARTITIONS: i32 = 40;
-const SECOND: Duration = Duration::from_secs(1);
 /// The cluster's `replica.lag.time.max.ms`.
 const LAG_MAX: Duration = Duration::from_millis(1500);
 

@@ -26,12 +26,12 @@ use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, To
 use usize_cast::IntoUsize;
 
 use crate::faults::config_changes::ConfigChange;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::tests::tiered::tier;
 use crate::workloads::producer;
 
-const SECOND: Duration = Duration::from_secs(1);
 const RUN: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_mins(5);
 const TOPIC: &str = "topic";

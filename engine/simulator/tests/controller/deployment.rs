@@ -16,11 +16,11 @@ use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::MINUTE;
 use crate::harness::client::{KafkaClient, REQUEST_TIMEOUT};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::{self, Workload};
 
-const MINUTE: Duration = Duration::from_secs(60);
 const CLIENT_PORT: u16 = 9092;
 const EXTERNAL_PORT: u16 = 9094;
 

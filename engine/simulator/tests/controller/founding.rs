@@ -1,15 +1,13 @@
 //! Nodes that start on empty disks found no second cluster (docs/design/quorum.md).
 
-use std::time::Duration;
-
 use sakia_store::simulated::Availability;
 
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
 use crate::harness::trace::capture_warnings;
 use crate::tests::controller::deployment::combined_cluster;
 
-const SECOND: Duration = Duration::from_secs(1);
 const FOUNDING: &str = "controller.quorum.founding.enable";
 
 fn configure(cluster: &mut Cluster, name: &str, value: &str) {

@@ -14,12 +14,11 @@ use sakia_store::label::modified_ms;
 use crate::checkers::checks;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, is_label};
 use crate::harness::trace;
+use crate::harness::{HOUR, MINUTE};
 use crate::tests::log::recovery::{
     copy_dir, crash_everything, remove_metadata_seen, start_everything, swap_controller_dir, write_some,
 };
 
-const MINUTE: Duration = Duration::from_secs(60);
-const HOUR: Duration = Duration::from_secs(3600);
 /// Covers several rounds of label renewal and scanning, which run every two seconds.
 const SEVERAL_SCANS: Duration = Duration::from_secs(10);
 

@@ -1,7 +1,5 @@
 //! Changes of the controller quorum (KIP-853), with crashes and network partitions during a change.
 
-use std::time::Duration;
-
 use sakia_io::sim::{Crash, Random, sample_seeds};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_quorum::PartitionResult;
@@ -9,11 +7,10 @@ use sakia_protocol::messages::describe_quorum::PartitionResult;
 use crate::checkers::checks;
 use crate::checkers::history::History;
 use crate::faults::quorum_changes::{QuorumChange, VOTERS, check, join, operate, replicas, voter_ids, wait_for};
+use crate::harness::SECOND;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::scenario::{Fault, Step};
 use crate::harness::scenario_builder::{MinIsr, ScenarioBuilder};
-
-const SECOND: Duration = Duration::from_secs(1);
 
 fn describe(cluster: &Cluster) -> PartitionResult {
     wait_for(cluster, "a controller responds", |_| true)

@@ -13,10 +13,10 @@ use sakia_protocol::messages::consumer_group_heartbeat::{ConsumerGroupHeartbeatR
 
 use crate::checkers::checks;
 use crate::checkers::history::History;
+use crate::harness::MINUTE;
 use crate::harness::client::{CoordinatorType, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 
-const MINUTE: Duration = Duration::from_secs(60);
 const GROUP: &str = "orders-app";
 
 /// The partitions that each member consumes.

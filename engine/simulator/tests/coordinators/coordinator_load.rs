@@ -1,7 +1,5 @@
 //! Coordinators with much state or expensive requests: the memory limit, and the steps that leave the shard.
 
-use std::time::Duration;
-
 use sakia_io::sim::Crash;
 use sakia_io::{TaskPriority, now, sleep, spawn};
 use sakia_metadata::acl::AclOperation::Describe;
@@ -18,11 +16,10 @@ use sakia_protocol::messages::offset_commit::{
 };
 use sakia_protocol::messages::offset_fetch::OffsetFetchRequest;
 
+use crate::harness::SECOND;
 use crate::harness::client::{CoordinatorType, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::tests::security::authorization::{AUTHORIZER_CONFIGS, add_acls, add_users_listener, connect, run};
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts one broker, with one partition for each kind of coordinator and the topic `orders`.
 fn start(coordinator_bytes: usize) -> Cluster {

@@ -1,7 +1,5 @@
 //! Retention does not delete the state that the cluster keeps in internal topics.
 
-use std::time::Duration;
-
 use sakia_io::sleep;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
@@ -10,11 +8,10 @@ use crate::checkers::history::History;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::generator::TIERED_STORAGE_CONFIGS;
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::tiered::tier::Fixture;
 
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// Starts a cluster whose brokers roll segments and check retention often.
 fn start_cluster(extra: &[(&'static str, &str)]) -> Cluster {

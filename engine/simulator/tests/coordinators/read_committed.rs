@@ -25,10 +25,9 @@ use crate::checkers::history::TopicPartition;
 use crate::harness::client::{ClientError, CoordinatorType, FetchParams, IsolationLevel, KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
+use crate::harness::{MINUTE, SECOND};
 use crate::workloads::producer::encode;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 const TOPIC: &str = "orders";
 
 fn tp() -> TopicPartition {

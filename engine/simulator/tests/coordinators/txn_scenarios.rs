@@ -9,14 +9,13 @@ use sakia_protocol::transaction::TransactionVersion;
 use crate::checkers::history::History;
 use crate::checkers::txn_checker::Outcome;
 use crate::faults::config_changes::ConfigChange;
+use crate::harness::MS;
 use crate::harness::generator::random_txn_loads;
 use crate::harness::scenario::{Endpoint, Fault, Step};
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 use crate::tests::replication::read_replicas;
 use crate::workloads::relays::RELAY;
 use crate::workloads::txn_workload::{Ending, TxnLoad};
-
-const MS: Duration = Duration::from_millis(1);
 
 /// Returns a scenario whose other producers write little.
 pub fn quiet(brokers: usize, min_isr: MinIsr) -> ScenarioBuilder {

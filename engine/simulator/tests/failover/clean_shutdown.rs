@@ -8,11 +8,11 @@ use sakia_log::checkpoint::CLEAN_SHUTDOWN_FILE;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 
 use crate::checkers::checks;
+use crate::harness::MINUTE;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::workloads::producer;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "orders";
 const PARTITIONS: i32 = 100;
 

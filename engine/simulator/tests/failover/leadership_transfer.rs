@@ -9,12 +9,11 @@ use usize_cast::IntoUsize;
 
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::scenario::Fault;
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
-
-const MINUTE: Duration = Duration::from_secs(60);
 
 /// Restarts three brokers one at a time, with acks=1 producers and continuous preferred leader elections.
 pub fn rolling_restart(random: &mut Random) -> ScenarioBuilder {

@@ -23,6 +23,7 @@ use usize_cast::FromUsize;
 use crate::checkers::checks;
 use crate::checkers::durability_checker::DurabilityChecker;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::SECOND;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec, TWO_BUCKETS, object_key};
 use crate::workloads::consumer::{Consumer, FetchSource};
@@ -30,7 +31,6 @@ use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const SECOND: Duration = Duration::from_secs(1);
 /// The `replica.lag.time.max.ms` of simulated clusters.
 const LAG_MAX: Duration = Duration::from_millis(1500);
 /// Exceeds the sum of the fallback delay, a request timeout and the circuit breaker's longest backoff.

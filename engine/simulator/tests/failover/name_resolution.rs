@@ -7,11 +7,10 @@ use sakia_io::sim::{Crash, NameService};
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::faults::name_resolution::FIRST_SERVER_DOWN;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::Workload;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Allows for an election and a session timeout, but not for a lookup of five seconds.
 const FAILOVER_BOUND: Duration = Duration::from_secs(4);

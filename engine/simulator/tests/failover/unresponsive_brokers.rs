@@ -11,12 +11,12 @@ use crate::checkers::history::{Acks, History};
 use crate::faults::unresponsive_brokers::{
     FAILOVER_BOUND, LastingFault, TOPIC, assert_writable, hosts_without, partitions,
 };
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::trace;
 use crate::tests::controller::deployment;
 use crate::tests::seeds::sample_cases;
-use crate::tests::wal::impaired_leaders::SECOND;
 use crate::workloads::producer::Workload;
 
 /// Three brokers, each of which leads a partition with a light load.

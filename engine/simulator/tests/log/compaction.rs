@@ -1,7 +1,6 @@
 //! Log compaction in a cluster: replicas that catch up across gaps, and the offsets topic.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::Crash;
@@ -13,12 +12,11 @@ use crate::checkers::checks::{read_replica_log, wait_full_isr};
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::admin::dynamic_config::{run, set_default};
 
 const TOPIC: &str = "table";
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 const DIRECT_BYTES: &str = "kafka_server_brokertopicmetrics_replicationbytesout_total";
 const WAL_BYTES: &str = "kafka_server_remote_wal_fetch_bytes_total";
 

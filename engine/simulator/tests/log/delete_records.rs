@@ -12,12 +12,12 @@ use sakia_protocol::transaction::TransactionVersion;
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::MINUTE;
 use crate::harness::client::{FetchParams, IsolationLevel, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 use crate::workloads::producer::Workload;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const RECORDS: u64 = 300;
 const DIRECT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
 

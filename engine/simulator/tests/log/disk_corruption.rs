@@ -17,12 +17,11 @@ use usize_cast::{FromUsize, IntoUsize};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, key_space};
 use crate::tests::object_ack::missing_objects::elect_unclean;
 use crate::workloads::producer::Workload;
-
-const MINUTE: Duration = Duration::from_secs(60);
 
 fn create(cluster: &Cluster, topic: &'static str, min_insync: &'static str) -> TopicPartition {
     cluster.create_topic(topic, 1, 2, &[("min.insync.replicas", min_insync)]);

@@ -13,11 +13,10 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::log::log_dirs::{acknowledged, produce_error};
 use crate::workloads::producer::{self, Workload};
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const ENOSPC: i32 = 28;
 const CAPACITY_BYTES: u64 = 3 << 20;
 const FULL_DIRS: &str = "sakia_log_dirs_full";

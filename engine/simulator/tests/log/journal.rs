@@ -14,13 +14,13 @@ use sakia_protocol::batch::{BatchBuilder, Compression};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::MINUTE;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::tests::log::disk_corruption::modify_file;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "orders";
 /// Twenty batches with a value of this size fit in the smallest tail chunk.
 const SMALL_VALUE_BYTES: u64 = 50;

@@ -1,7 +1,6 @@
 //! Brokers with several log directories: placement, and drives that fail, disappear, return or are replaced.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::fs;
@@ -19,11 +18,10 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::{KafkaClient, PartitionView};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::trace;
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::log::recovery::copy_dir;
 use crate::workloads::producer::{self, Workload};
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const DIRS: [&str; 2] = ["/one", "/two"];
 const TOPIC: &str = "orders";
 const PARTITIONS: i32 = 4;

@@ -10,6 +10,7 @@ use sakia_io::sim::{Crash, DiskFault, Machine, sample_seeds};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History};
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, object_key};
 use crate::harness::trace;
@@ -17,7 +18,6 @@ use crate::tests::wal::wal_metadata;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer::{self, Workload};
 
-const MINUTE: Duration = Duration::from_secs(60);
 const FOREIGN: &[u8] = b"somebody else's";
 
 /// Returns those of `numbers` at which the stream has a foreign object.

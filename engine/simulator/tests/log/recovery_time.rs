@@ -11,12 +11,11 @@ use sakia_protocol::messages::metadata::MetadataRequest;
 use sakia_remote::cost::Verb;
 
 use crate::checkers::checks;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::trace;
 use crate::workloads::producer;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// The successor of a fenced leader seals that leader's stream, and drops its WAL epoch if it is empty. The broker must
 /// still return in a new broker epoch. Otherwise it would find the seal only when it leads again and uploads a record.

@@ -10,10 +10,10 @@ use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSourc
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::list_offsets::EARLIEST;
 
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 
-const MINUTE: Duration = Duration::from_mins(1);
 const LATENCY_MAX: Duration = Duration::from_millis(100);
 /// More segments than a pool has threads.
 const SEGMENTS: i64 = 12;

@@ -1,7 +1,6 @@
 //! Volumes that are mounted again without a reboot, and volumes that are missing when a node starts (R3).
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::{fs, sleep};
@@ -10,12 +9,11 @@ use sakia_protocol::api::error::ErrorCode;
 use crate::checkers::checks::{self, RECOVERY_TIMEOUT};
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::faults::volumes::{mount, on_disk, unmount};
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
 use crate::workloads::producer::Workload;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 const VOLUMES: [&str; 3] = ["/one", "/two", "/three"];
 

@@ -13,10 +13,8 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
+use crate::harness::{MINUTE, SECOND};
 use crate::workloads::producer::Workload;
-
-const MINUTE: Duration = Duration::from_secs(60);
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts a cluster with a `min.insync.replicas=2` topic and an acks=all producer.
 fn start_with_producer(seed: u64) -> (Cluster, TopicPartition, Rc<History>) {

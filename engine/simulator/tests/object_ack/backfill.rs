@@ -17,13 +17,11 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::object_ack::durability::count_objects;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// Three brokers and a continuously written topic with one replica. WAL checkpoints are written every second.
 struct Fixture {

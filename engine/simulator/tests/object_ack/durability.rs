@@ -17,6 +17,7 @@ use usize_cast::{FromUsize, IntoUsize};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::MINUTE;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec, TWO_BUCKETS};
 use crate::harness::scenario::{Endpoint, Fault, Step};
@@ -26,8 +27,6 @@ use crate::tests::object_ack::missing_objects;
 use crate::tests::wal::wal_metadata;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
-
-const MINUTE: Duration = Duration::from_secs(60);
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)

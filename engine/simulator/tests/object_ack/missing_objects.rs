@@ -21,13 +21,13 @@ use sakia_store::simulated::Availability;
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition, writer_and_number};
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::trace;
 use crate::tests::tiered::tier::Fixture;
 use crate::workloads::producer::Workload;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const UNCLEAN: &str = "kafka_controller_controllerstats_uncleanleaderelections_total";
 
 fn create(cluster: &Cluster, replicas: i16) -> TopicPartition {

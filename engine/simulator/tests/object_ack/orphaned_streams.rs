@@ -18,13 +18,11 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::checkers::wal_checker;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec, key_space};
+use crate::harness::{HOUR, MINUTE, SECOND};
 use crate::tests::object_ack::durability::count_objects;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
-const HOUR: Duration = Duration::from_hours(1);
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
 /// Three brokers and a continuously written topic with two replicas and `remote.wal.ack=object`.

@@ -28,16 +28,13 @@ use crate::harness::client::{IsolationLevel, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec, Node, TWO_BUCKETS};
 use crate::harness::trace::capture_warnings;
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
+use crate::harness::{MINUTE, MS, SECOND};
 use crate::tests::object_ack::durability::count_objects;
 use crate::tests::security::security_admin::{AUTHORIZER, SecurityMetadata};
 use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier::TIERED_TOPIC_CONFIGS;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer::{self, Workload};
-
-const MS: Duration = Duration::from_millis(1);
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 const OBJECT_ACK: (&str, &str) = ("remote.wal.ack", "object");
 

@@ -8,13 +8,13 @@ use sakia_io::sim::Crash;
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History};
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::client_config::ClientConfig;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::tests::tiered::tier::TIERED_TOPIC_CONFIGS;
 use crate::workloads::producer::{self, Workload};
 
-const SECOND: Duration = Duration::from_secs(1);
 const LIMIT: Duration = Duration::from_mins(3);
 
 fn start_and_fail_over(wal_latency: Duration, wal_timeout_ms: &str) {

@@ -21,11 +21,10 @@ use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::{KafkaClient, ProduceParams, REQUEST_TIMEOUT};
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::workloads::producer::encode;
 
 const TOPIC: &str = "orders";
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 const FENCED_BROKERS: &str = "kafka_controller_kafkacontroller_fencedbrokercount";
 
 /// The first broker has the only replica of every partition, and is killed after `requests` produce requests. Each of

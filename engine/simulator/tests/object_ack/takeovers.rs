@@ -20,12 +20,10 @@ use crate::faults::reassignment_faults::{ongoing, wait_until_reassigned};
 use crate::faults::takeovers::tiered_takeovers;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::Node;
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::tiered::tier::Fixture;
-use crate::tests::wal::impaired_leaders::SECOND;
 use crate::workloads::consumer::FetchSource;
 use crate::workloads::producer::Workload;
-
-const MINUTE: Duration = Duration::from_mins(1);
 
 const ENOSPC: i32 = 28;
 

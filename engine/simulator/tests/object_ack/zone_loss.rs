@@ -10,11 +10,11 @@ use sakia_store::simulated::Availability;
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::faults::zone_loss::{FAILBACK_BOUND, zone_loss_under_load};
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, THREE_BUCKETS, TWO_BUCKETS, is_bookkeeping, key_space};
 use crate::tests::object_ack::missing_objects::elect_unclean;
 use crate::tests::seeds::sample_cases;
-use crate::tests::wal::impaired_leaders::SECOND;
 use crate::workloads::producer::{self, Workload};
 
 /// The session timeout of the simulated cluster, plus five seconds.

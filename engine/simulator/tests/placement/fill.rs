@@ -17,15 +17,13 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::faults::reassignment_faults::ongoing;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::object_ack::missing_objects::elect_unclean;
 use crate::tests::placement::throttles::set_rate;
 use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier;
 use crate::workloads::consumer::FetchSource;
 use crate::workloads::producer::Workload;
-
-pub const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// The topic that the fixture of the `tier` tests expects.
 const TOPIC: &str = "cold";

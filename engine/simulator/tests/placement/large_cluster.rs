@@ -22,11 +22,11 @@ use sakia_protocol::ids::Uuid;
 use sakia_remote::cost::Verb;
 use sakia_remote::profile::StoreProfile;
 
+use crate::harness::SECOND;
 use crate::harness::client::{FetchParams, KafkaClient, PartitionView, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer;
 
-const SECOND: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const ZONES: usize = 3;
 const TOPICS: usize = 20;

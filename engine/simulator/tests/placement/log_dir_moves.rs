@@ -17,15 +17,13 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::faults::config_changes::ConfigChange;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, MS, SECOND};
 use crate::tests::admin::dynamic_config::try_alter;
 use crate::tests::log::log_dirs::acknowledged;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::offset_commits;
 use crate::workloads::producer::Workload;
 
-const MS: Duration = Duration::from_millis(1);
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const DIRS: [&str; 2] = ["/one", "/two"];
 const TOPIC: &str = "orders";
 const OFFSETS: &str = "__consumer_offsets";

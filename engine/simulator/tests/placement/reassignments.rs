@@ -1,7 +1,6 @@
 //! Partition reassignments under load and with crashes. `reassignment_faults` adds them to random scenarios too.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use sakia_io::fs;
 use sakia_io::sim::{Crash, DiskFault, Random};
@@ -15,14 +14,12 @@ use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::scenario::{COORDINATOR_TOPICS, Fault, Scenario, Step, TIERED_TOPIC};
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
+use crate::harness::{MINUTE, MS, SECOND};
 use crate::tests::coordinators::txn_scenarios::{quiet, run_seeds, with_transactions};
 use crate::tests::log::log_dirs::acknowledged;
 use crate::tests::seeds::sample_cases;
 use crate::workloads::producer::Workload;
 
-const MS: Duration = Duration::from_millis(1);
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "steered";
 
 fn step(topic: &str, index: i32, target: &[i32]) -> Step {

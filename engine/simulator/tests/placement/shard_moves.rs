@@ -12,13 +12,12 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::log::log_dirs::acknowledged;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer::Workload;
 use crate::workloads::shard_moves::request_move;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "orders";
 
 fn try_move(cluster: &Cluster, broker: usize, tp: &TopicPartition, shard: i32) -> MovePartitionResponse {

@@ -5,8 +5,9 @@ use std::time::Duration;
 use sakia_protocol::api::error::ErrorCode;
 
 use crate::faults::config_changes::ConfigChange;
+use crate::harness::SECOND;
 use crate::tests::admin::dynamic_config::try_alter;
-use crate::tests::placement::fill::{Configs, Copied, Fixture, SECOND};
+use crate::tests::placement::fill::{Configs, Copied, Fixture};
 use crate::tests::seeds::sample_cases;
 
 const LEADER_RATE: &str = "leader.replication.throttled.rate";

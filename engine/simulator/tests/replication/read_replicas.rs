@@ -12,11 +12,10 @@ use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::scenario::{Endpoint, Fault};
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
+use crate::harness::{MINUTE, SECOND};
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer::{self, Workload};
 
-const MINUTE: Duration = Duration::from_secs(60);
-const SECOND: Duration = Duration::from_secs(1);
 /// Index of the read replica in `Cluster::brokers`.
 const READ_REPLICA: usize = 2;
 

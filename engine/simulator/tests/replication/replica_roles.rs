@@ -21,11 +21,11 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History};
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::Workload;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "orders";
 const RECORDS: i64 = 100;
 const CONSUMER: i32 = -1;

@@ -2,7 +2,6 @@
 //! audit log. The differential test compares the rule of each API with Apache Kafka.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
@@ -45,11 +44,10 @@ use crate::harness::client::{CoordinatorType, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
 use crate::harness::trace;
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::tiered::tier;
 use crate::workloads::producer;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 pub const USERS_PORT: u16 = 9094;
 const DENIALS_METRIC: &str = "sakia_authorization_denials_total";
 const DENIED: i16 = ErrorCode::TopicAuthorizationFailed.code();

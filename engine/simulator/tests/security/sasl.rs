@@ -1,19 +1,20 @@
 //! A cluster whose nodes connect to each other with SASL, in sessions that last two seconds.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::{Crash, World};
 
 use crate::checkers::checks;
-use crate::checkers::history::{Acks, History};
+use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
 use crate::harness::trace;
 use crate::tests::seeds::sample_cases;
 use crate::workloads::consumer::{Consumer, FetchSource};
-use crate::workloads::producer::{self, Workload};
+use crate::workloads::producer::Workload;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const PASSWORD: &str = "node-secret";
 
 /// Configures a node to authenticate with `mechanism` and `password`. Clients keep their plaintext listener.
@@ -55,6 +56,28 @@ fn new_cluster(controllers: usize, mechanism: &str) -> Cluster {
     cluster
 }
 
+/// Starts the nodes, and a producer and a consumer of one partition.
+pub fn start_with_load(cluster: &mut Cluster) -> (TopicPartition, Rc<History>, Rc<Consumer>) {
+    cluster.start_missing();
+    let hosts = cluster.hosts();
+    let tp = ("orders".to_owned(), 0);
+    let history = History::new();
+    let admin = KafkaClient::new("admin", &hosts);
+    let create = async move {
+        while admin.refresh(&[]).await.is_err() || admin.brokers_known() < 2 {
+            sakia_io::sleep(Duration::from_millis(10)).await;
+        }
+        admin.create_topic("orders", 1, 2, &[("remote.wal.storage.enable", "false")]).await;
+    };
+    cluster.run_client(MINUTE, create).expect("the cluster should start");
+    checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
+    let workload = Workload::steady(&tp, "w0", Acks::All);
+    cluster.spawn_producer(&history, workload);
+    let consumer = Consumer::new(KafkaClient::new("reader", &hosts), history.clone(), &tp, FetchSource::Follower);
+    cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
+    (tp, history, consumer)
+}
+
 /// Returns the sum of one of Kafka's socket server metrics over `nodes`.
 fn total(nodes: &[Node], name: &str) -> u64 {
     nodes.iter().map(|node| node.metric(&format!("kafka_server_socket_server_metrics_{name}_total"), "")).sum()
@@ -64,24 +87,7 @@ fn total(nodes: &[Node], name: &str) -> u64 {
 fn sessions_are_renewed_under_load_and_the_whole_cluster_can_restart() {
     for mechanism in sample_cases(["SCRAM-SHA-512", "PLAIN"]) {
         let mut cluster = new_cluster(3, mechanism);
-        cluster.start_missing();
-        let hosts = cluster.hosts();
-        let tp = ("orders".to_owned(), 0);
-        let history = History::new();
-        let admin = KafkaClient::new("admin", &hosts);
-        let create = async move {
-            while admin.refresh(&[]).await.is_err() || admin.brokers_known() < 2 {
-                sakia_io::sleep(Duration::from_millis(10)).await;
-            }
-            admin.create_topic("orders", 1, 2, &[("remote.wal.storage.enable", "false")]).await;
-        };
-        cluster.run_client(MINUTE, create).expect("the cluster should start");
-        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
-        let workload = Workload::steady(&tp, "w0", Acks::All);
-        let writer = producer::run(KafkaClient::new("w0", &hosts), history.clone(), workload, cluster.world.random());
-        let _writer = cluster.spawn_awaited(&history, writer);
-        let consumer = Consumer::new(KafkaClient::new("reader", &hosts), history.clone(), &tp, FetchSource::Follower);
-        cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
+        let (tp, history, consumer) = start_with_load(&mut cluster);
 
         assert!(cluster.poll_until(MINUTE, || cluster.active_controller().is_some()));
         let controller = cluster.active_controller();

@@ -2,8 +2,6 @@
 //! forwarded requests, and the authorization of the controller listener.
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use sakia_io::TaskPriority;
 use sakia_io::sim::Crash;
@@ -42,9 +40,8 @@ use sakia_security::{Principal, Secret};
 
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::trace::capture_warnings;
+use crate::harness::{MINUTE, SECOND};
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 const BROKER: (&str, u16) = ("az1", 9092);
 const CONTROLLER: (&str, u16) = ("control", 9093);
 const PASSWORD: &str = "secret";

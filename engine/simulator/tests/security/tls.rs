@@ -8,14 +8,11 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use sakia_io::sim::{Crash, World};
 
 use crate::checkers::checks;
-use crate::checkers::history::{Acks, History};
-use crate::harness::client::KafkaClient;
+use crate::harness::MINUTE;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
 use crate::harness::trace;
-use crate::workloads::consumer::{Consumer, FetchSource};
-use crate::workloads::producer::{self, Workload};
+use crate::tests::security::sasl::start_with_load;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const HOSTS: &[&str] = &["az1", "az2", "control", "control10", "control11"];
 
 /// The PEM texts of a CA's certificate, and of a key and a certificate that it has issued.
@@ -78,24 +75,7 @@ impl Certificates {
 
 fn replicate_and_fail_over() -> u64 {
     let mut cluster = Certificates::new(HOSTS).cluster(3);
-    cluster.start_missing();
-    let hosts = cluster.hosts();
-    let tp = ("orders".to_owned(), 0);
-    let history = History::new();
-    let admin = KafkaClient::new("admin", &hosts);
-    let create = async move {
-        while admin.refresh(&[]).await.is_err() || admin.brokers_known() < 2 {
-            sakia_io::sleep(Duration::from_millis(10)).await;
-        }
-        admin.create_topic("orders", 1, 2, &[("remote.wal.storage.enable", "false")]).await;
-    };
-    cluster.run_client(MINUTE, create).expect("the cluster should start");
-    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
-    let workload = Workload::steady(&tp, "w0", Acks::All);
-    let writer = producer::run(KafkaClient::new("w0", &hosts), history.clone(), workload, cluster.world.random());
-    let _writer = cluster.spawn_awaited(&history, writer);
-    let consumer = Consumer::new(KafkaClient::new("reader", &hosts), history.clone(), &tp, FetchSource::Follower);
-    cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
+    let (tp, history, consumer) = start_with_load(&mut cluster);
     cluster.world.run_for(Duration::from_secs(1));
     assert!(cluster.metric("kafka_server_socket_server_metrics_successful_authentication_total", "INTERNAL") > 0);
 

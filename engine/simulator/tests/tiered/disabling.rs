@@ -1,7 +1,5 @@
 //! Disabling tiered storage keeps every record that any replica has on its disk, whichever replica leads.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use sakia_io::sim::Crash;
 use sakia_protocol::api::error::ErrorCode;
@@ -10,12 +8,11 @@ use sakia_store::simulated::Availability;
 
 use crate::checkers::checks;
 use crate::faults::reassignment_faults::wait_until_reassigned;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier::Fixture;
 use crate::workloads::consumer::FetchSource;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 const ENABLE: &str = "remote.storage.enable";
 const DELETE_ON_DISABLE: &str = "remote.log.delete.on.disable";

@@ -18,9 +18,8 @@ use usize_cast::{FromUsize, IntoUsize};
 use crate::checkers::checks;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{HOUR, SECOND};
 
-const SECOND: Duration = Duration::from_secs(1);
-const HOUR: Duration = Duration::from_hours(1);
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 

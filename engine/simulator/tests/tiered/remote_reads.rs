@@ -19,11 +19,9 @@ use usize_cast::FromUsize;
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::KafkaClient;
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::tiered::tier::{Fixture, TIERED_TOPIC_CONFIGS};
 use crate::tests::tiered::tier_crafted_segments::{READ_UNCOMMITTED, fetch};
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// Number of parts that the broker prefetches for a reader.
 const CONCURRENT_GETS: usize = 4;

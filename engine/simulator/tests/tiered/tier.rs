@@ -28,13 +28,11 @@ use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::{ClientError, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::object_ack::durability::count_sequenced_objects;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// Topic configs for small segments, two of which are retained locally.
 pub const TIERED_TOPIC_CONFIGS: &[(&str, &str)] =

@@ -32,10 +32,9 @@ use usize_cast::FromUsize;
 use crate::checkers::checks;
 use crate::harness::client::{KafkaClient, check_error_code};
 use crate::harness::cluster::LOG_DIR;
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::tiered::tier::Fixture;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 const RECORDS_BYTES_MAX: usize = 1 << 20;
 
 /// Kafka's `READ_UNCOMMITTED` isolation level.

@@ -18,12 +18,10 @@ use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::{ClientError, FetchParams, KafkaClient};
 use crate::harness::client_config::{ClientConfig, JAVA_CLIENT};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::log::disk_corruption::modify_file;
 use crate::tests::tiered::tier::Fixture;
 use crate::workloads::consumer::FetchSource;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// Broker configs for a metadata topic with one partition and one replica.
 const SINGLE_METADATA_REPLICA: [(&str, &str); 2] =

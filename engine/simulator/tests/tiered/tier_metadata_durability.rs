@@ -3,18 +3,15 @@
 //! These tests shrink the ISR of `__remote_log_metadata` to one broker while a producer keeps writing, and then destroy
 //! that broker's disk.
 
-use std::time::Duration;
-
 use sakia_io::sim::Crash;
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use crate::checkers::checks;
+use crate::harness::SECOND;
 use crate::tests::log::volumes::accept_loss;
 use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier::Fixture;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts a cluster with a replica of the metadata topic on every broker, and a tiered topic with one replica and
 /// `remote.wal.ack=object`. Returns once segments have been tiered.

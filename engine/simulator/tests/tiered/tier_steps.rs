@@ -20,12 +20,10 @@ use sakia_tiered::SegmentCatalog;
 use crate::checkers::checks;
 use crate::checkers::history::Acks;
 use crate::harness::client::KafkaClient;
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier::Fixture;
 use crate::workloads::producer;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 
 /// Five records fill a segment, and the sixth rolls it.
 const VALUE_BYTES: usize = 900_000;

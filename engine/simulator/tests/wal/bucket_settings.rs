@@ -9,11 +9,11 @@ use sakia_remote::cost::GIB;
 use sakia_store::SimulatedBucket;
 
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{HOUR, SECOND};
 use crate::tests::log::recovery::start_everything;
 use crate::tests::tiered::tier;
-use crate::tests::wal::impaired_leaders::{Fixture, SECOND};
+use crate::tests::wal::impaired_leaders::Fixture;
 
-const HOUR: Duration = Duration::from_hours(1);
 const DAY: Duration = Duration::from_hours(24);
 
 /// Returns the IDs of the health checks that fail on the metrics of the first broker.

@@ -17,10 +17,9 @@ use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
+use crate::harness::{MINUTE, SECOND};
 use crate::workloads::producer;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "load";
 const UPLOAD_BYTES: &str = "remote.wal.log.manager.combiner.task.upload.bytes";
 

@@ -16,12 +16,12 @@ use sakia_store::{ObjectStore, direct};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::harness::SECOND;
 use crate::harness::client::{FetchParams, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::workloads::producer::Workload;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const SECOND: Duration = Duration::from_secs(1);
 const PARTITIONS: i32 = 3;
 
 /// Number of records read from each source.

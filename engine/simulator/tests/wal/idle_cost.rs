@@ -10,11 +10,10 @@ use sakia_remote::cost::{StoreCounts, Verb};
 
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::tests::object_ack::durability::count_objects;
 use crate::workloads::producer;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
 const TOPIC: &str = "orders";
 const BROKERS: u64 = 3;
 

@@ -10,14 +10,13 @@ use sakia_store::simulated::Availability;
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::faults::config_changes::ConfigChange;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::scenario::Fault;
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 use crate::harness::trace;
 use crate::workloads::producer::Workload;
-
-pub const SECOND: Duration = Duration::from_secs(1);
 
 /// The documented time after which writes resume.
 pub const HANDOVER_BOUND: Duration = Duration::from_secs(12);

@@ -16,11 +16,9 @@ use sakia_remote::profile::{RequestProfile, StoreProfile};
 use crate::faults::config_changes::ConfigChange;
 use crate::harness::client::{KafkaClient, PartitionView};
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, MS, SECOND};
 use crate::workloads::producer;
 
-const MS: Duration = Duration::from_millis(1);
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const MB: u64 = 1_000_000;
 const TOPIC: &str = "load";
 const PARTITIONS: i32 = 63;

@@ -31,12 +31,11 @@ use crate::harness::client::{FetchParams, KafkaClient, ProduceParams, REQUEST_TI
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::scenario::Fault;
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
+use crate::harness::{MS, SECOND};
 use crate::tests::security::authorization::{AUTHORIZER_CONFIGS, add_acls, add_users_listener, connect};
 use crate::workloads::producer::encode;
 use crate::workloads::relays::RELAY;
 
-const MS: Duration = Duration::from_millis(1);
-const SECOND: Duration = Duration::from_secs(1);
 const TOPIC: &str = "orders";
 const RELAYED_BYTES: &str = "sakia_cost_relayed_bytes_total";
 const DIRECT_BYTES: &str = "sakia_relay_direct_bytes_total";

@@ -9,12 +9,10 @@ use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, SECOND};
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
-
-const MINUTE: Duration = Duration::from_secs(60);
-const SECOND: Duration = Duration::from_secs(1);
 
 fn switch(cluster: &Cluster, to: &'static str) {
     cluster.alter_topic("orders", "remote.wal.storage.enable", to);

@@ -9,11 +9,12 @@ use sakia_store::SimulatedBucket;
 use sakia_store::simulated::Availability;
 
 use crate::checkers::checks;
+use crate::harness::SECOND;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, TWO_BUCKETS, is_bookkeeping};
 use crate::harness::trace;
 use crate::tests::log::recovery::{crash_everything, start_everything};
 use crate::tests::tiered::tier;
-use crate::tests::wal::impaired_leaders::{Fixture, HANDOVER_BOUND, SECOND};
+use crate::tests::wal::impaired_leaders::{Fixture, HANDOVER_BOUND};
 
 const FOREIGN: &str = "sakia_store_foreign";
 

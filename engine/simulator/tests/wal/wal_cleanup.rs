@@ -1,16 +1,14 @@
 //! Checks that all WAL objects are deleted once their records are no longer needed, after any faults (R22, R23). Only
 //! labels remain, plus seals and stream checkpoints, which are kept for a day.
 
-use std::time::Duration;
-
 use sakia_io::sim::{Crash, Random, sample_seeds};
 
+use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::Cluster;
 use crate::harness::scenario::{self, Scenario, Simulation};
 use crate::tests::object_ack::durability::count_objects;
 
-const MINUTE: Duration = Duration::from_mins(1);
 /// Brokers scan for the objects of earlier processes at startup and then every ten minutes.
 const MINUTES_MAX: usize = 13;
 

@@ -19,12 +19,10 @@ use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
 use crate::harness::client::{KafkaClient, check_error_code};
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::{MINUTE, MS, SECOND};
 use crate::tests::seeds::sample_cases;
 use crate::workloads::producer;
 
-const MS: Duration = Duration::from_millis(1);
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "load";
 const ADAPTIVE: (&str, &str) = ("remote.wal.adaptive.enable", "true");
 const DIRECT: (&str, &str) = ("remote.wal.storage.enable", "false");

@@ -14,13 +14,13 @@ use sakia_remote::wal::object::read_head;
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History};
+use crate::harness::MINUTE;
 use crate::harness::client::{KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::tests::object_ack::durability::count_sequenced_objects;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "__remote_wal_log_metadata";
 pub const CREATED: u8 = 0;
 const DELETED: u8 = 1;

@@ -135,6 +135,17 @@ fn run(test: impl Future<Output = ()> + 'static) {
 }
 
 #[test]
+fn read_ahead_pauses_while_pinned_parts_keep_the_cache_above_its_target() {
+    run(async {
+        let fixture = Fixture::new(NO_QUOTA);
+        assert!(is_woken(&fixture.request(0), SOON).await);
+        fixture.cache.set_capacity(2);
+        fixture.consume(0);
+        assert!(!fixture.cache.has_spare(&fixture.requester, 0, 2));
+    });
+}
+
+#[test]
 fn least_recently_used_part_is_evicted() {
     run(async {
         let fixture = Fixture::new(NO_QUOTA);

@@ -172,9 +172,11 @@ impl RestoredLeaders {
         let space = BackupKeySpace::new(&stores.prefix, &cluster_id, restore.source_incarnation);
         let key = space.seed(restore.id, key);
         match list(stores.first(), key.as_str()).await?.pop() {
-            Some(object) => {
-                read(stores.first(), &object).await?.map(Some).map_err(|error| SeedError::Corrupt { key, error })
-            }
+            Some(object) => match read::<Seed>(stores.first(), &object).await? {
+                Ok(seed) if seed.log_start <= seed.local_start => Ok(Some(seed)),
+                Ok(_) => Err(SeedError::Corrupt { key, error: DecodeError::Invalid("log start offset") }),
+                Err(error) => Err(SeedError::Corrupt { key, error }),
+            },
             // In a wrong bucket, every partition would appear to be empty.
             None if !self.is_bucket_verified(stores)
                 && list(stores.first(), &space.plans_prefix()).await?.is_empty() =>

@@ -81,7 +81,7 @@ pub fn encode(checkpoint: &Checkpoint) -> Bytes {
 /// Decodes a checkpoint. Returns `None` if it is corrupt or has an unknown version.
 pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
     let checkpoint = FORMAT.decode(bytes, Checkpoint::take).ok()?;
-    checkpoint.logs.values().all(|log| are_epochs_increasing(&log.epochs)).then_some(checkpoint)
+    checkpoint.logs.values().all(|log| log.start <= log.end && are_epochs_increasing(&log.epochs)).then_some(checkpoint)
 }
 
 /// Returns whether both the leader epochs and their start offsets are strictly increasing, as the log requires.
@@ -131,11 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn rejects_leader_epochs_that_are_not_increasing() {
-        for (epoch, start) in [(0, 50), (6, 0)] {
+    fn rejects_leader_epochs_and_offsets_that_are_out_of_order() {
+        for (epoch, start, log_start) in [(0, 50, 4), (6, 0, 4), (6, 50, 91)] {
             let mut checkpoint = checkpoint();
             let log = checkpoint.logs.get_mut(&key(0)).expect("the sample has this log");
             log.epochs = vec![(LeaderEpoch::new(0), Offset::ZERO), (LeaderEpoch::new(epoch), Offset::new(start))];
+            log.start = Offset::new(log_start);
             assert_eq!(decode(&encode(&checkpoint)), None);
         }
     }

@@ -127,7 +127,8 @@ pub(super) fn cluster_advice(metadata: &ClusterMetadata) -> Vec<Advice> {
     }
     // A fenced broker cannot take replicas, and a reassignment may already be correcting the imbalance.
     replicas.retain(|id, _| !metadata.brokers[id].is_fenced);
-    let is_settled = metadata.partitions().all(|partition| !partition.is_reassigning());
+    let is_settled =
+        !metadata.lacks_reassignments && metadata.partitions().all(|partition| !partition.is_reassigning());
     let displaced = metadata.partitions().filter(|partition| has_displaced_leader(partition)).count();
     let uneven = if is_settled { uneven_replicas(&replicas) } else { None };
     [missing_racks(&racks), unknown_client_zones(metadata), uneven, displaced_leaders(displaced)]

@@ -104,5 +104,5 @@ pub(super) fn check(root: &Root, dir: &Path, mount: Option<&Mount>) -> Finding {
 pub(super) fn no_log_dirs() -> Finding {
     FILE_SYSTEM
         .finding(Status::Unknown, "no log directory was given, so no file system or drive was inspected")
-        .with_fix("Pass --config FILE or --log-dir DIR.")
+        .with_fix("Run `sakia tune` with --config FILE or --log-dir DIR.")
 }

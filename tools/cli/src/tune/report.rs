@@ -72,7 +72,7 @@ fn push_inspection(out: &mut String, inspection: &Inspection, suggest_apply: boo
     let [ok, should_change, unknown] = [Status::Ok, Status::ShouldChange, Status::Unknown].map(count);
     *out += &format!("\n{ok} ok, {should_change} should change, {unknown} cannot be determined.\n");
     if suggest_apply && !inspection.changes().is_empty() {
-        out.push_str("Nothing was changed. Run this command as root with --apply to make the changes marked Apply.\n");
+        out.push_str("Nothing was changed. As root, `sakia tune --apply` makes the changes marked Apply.\n");
     }
     if !inspection.recommended.is_empty() {
         out.push_str("\nRecommended settings for a broker that has this host to itself:\n\n");

@@ -20,8 +20,7 @@ use crate::user::User;
 const PLAIN: &str = "PLAIN";
 const OAUTHBEARER: &str = "OAUTHBEARER";
 
-/// How long a broker may take for the handshakes and the first response. Two attempts fit into the time that the HTTP
-/// server grants a visitor who has not logged in.
+/// How long a broker may take for the handshakes and the first response.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the mechanisms of the listener are remembered.
@@ -36,12 +35,15 @@ pub(super) struct CredentialVerifier {
 }
 
 impl CredentialVerifier {
-    pub(super) async fn accepts_tokens(&self, services: &Services) -> bool {
+    pub(super) async fn probe(&self, services: &Services) {
         if self.next_probe_at.get().is_none_or(|time| time <= now()) {
             self.next_probe_at.set(Some(now() + LOGIN_TIMEOUT));
             // After a failure, the last known mechanisms apply.
             let _ = self.mechanisms(services).await;
         }
+    }
+
+    pub(super) fn accepts_tokens(&self) -> bool {
         self.mechanisms.borrow().as_ref().is_some_and(|(mechanisms, _)| mechanisms.iter().any(|it| it == OAUTHBEARER))
     }
 
@@ -56,7 +58,7 @@ impl CredentialVerifier {
         let probe = connect_as(services, None, None).await?;
         let response =
             services.bootstrap.on_any(async |address| probe.clients.call(address, &request, LOGIN_TIMEOUT).await);
-        let mechanisms = response.await?.mechanisms;
+        let mechanisms = response.await.map_err(|_| LoginError::NoBroker)?.mechanisms;
         self.mechanisms.replace(Some((mechanisms.clone(), now() + MECHANISMS_LIFETIME)));
         Ok(mechanisms)
     }
@@ -82,7 +84,7 @@ impl CredentialVerifier {
                 Err(_) if user.is_rejected() => Ok(false),
                 Err(error) => Err(error),
             };
-            if services.bootstrap.on_any(is_accepted).await? {
+            if services.bootstrap.on_any(is_accepted).await.map_err(|_| LoginError::NoBroker)? {
                 return Ok(user);
             }
         }

@@ -14,12 +14,11 @@ use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, StatusCode};
-use sakia_io::{LogRateLimiter, now, sleep, sleep_until};
+use sakia_io::{LogRateLimiter, now, sleep, sleep_until, timeout};
 use sakia_security::Secret;
 use sakia_security::sasl::PeerText;
 use tracing::info;
 
-use crate::brokers::bootstrap::NoBroker;
 use crate::context::Services;
 use crate::user::User;
 use attempts::LoginAttempts;
@@ -28,6 +27,9 @@ use sessions::Sessions;
 
 /// The least time from an attempt to its rejection.
 const FAILURE_DELAY: Duration = Duration::from_millis(500);
+
+/// How long a request waits for the brokers. The HTTP server grants five seconds to a visitor who has not logged in.
+const BROKERS_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// How long the connections of a session last. A broker checks a password only when a connection is opened, so this is
 /// also how long a session outlasts its credentials.
@@ -67,9 +69,8 @@ pub(crate) enum LoginError {
     InvalidToken,
     #[error("There have been too many failed attempts from your address. Try again in a minute.")]
     TooManyAttempts,
-    /// The cause names a broker, so it is not shown.
     #[error("No broker responds, so the credentials cannot be checked. Try again shortly.")]
-    NoBroker(#[from] NoBroker),
+    NoBroker,
 }
 
 impl LoginError {
@@ -77,7 +78,7 @@ impl LoginError {
         match self {
             Self::WrongPassword | Self::InvalidToken => StatusCode::FORBIDDEN,
             Self::TooManyAttempts => StatusCode::TOO_MANY_REQUESTS,
-            Self::NoBroker(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::NoBroker => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 }
@@ -109,8 +110,12 @@ impl Authenticator {
         }
     }
 
-    pub(crate) async fn accepts_tokens(&self) -> bool {
-        self.verifier.accepts_tokens(&self.services).await
+    /// Returns whether the listener offers OAUTHBEARER. With `may_probe`, a broker is asked unless that is known.
+    pub(crate) async fn accepts_tokens(&self, may_probe: bool) -> bool {
+        if may_probe {
+            let _ = timeout(BROKERS_TIMEOUT, self.verifier.probe(&self.services)).await;
+        }
+        self.verifier.accepts_tokens()
     }
 
     /// Returns the user of the session that the cookie of a request names.
@@ -124,7 +129,8 @@ impl Authenticator {
         if !self.attempts.try_begin(address, started_at) {
             return Err(LoginError::TooManyAttempts);
         }
-        let user = self.verifier.verify(&self.services, form).await;
+        let user = timeout(BROKERS_TIMEOUT, self.verifier.verify(&self.services, form)).await;
+        let user = user.unwrap_or(Err(LoginError::NoBroker));
         // The name of a failed attempt is not logged, because it may be a password in the wrong field.
         let name = user.as_ref().ok().and_then(|user| user.name.clone());
         if let Some(count) = self.audit_log.record_for(name.clone(), 1, now().as_duration()) {

@@ -60,11 +60,13 @@ impl BootstrapServers {
         let live: Vec<Address> = live.map(|broker| (broker.host.clone(), broker.port)).collect();
         let mut queue = self.queue.borrow_mut();
         queue.retain(|address| live.contains(address) || self.configured.contains(address));
-        for address in live {
-            if !queue.contains(&address) {
-                queue.push(address);
+        for address in &live {
+            if !queue.contains(address) {
+                queue.push(address.clone());
             }
         }
+        // Only an advertised address can be demoted for what its broker reports.
+        queue.sort_by_key(|address| !live.contains(address));
     }
 
     pub(crate) fn contains(&self, address: &Address) -> bool {

@@ -52,7 +52,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     context.require_describe_cluster()?;
     let list = ListQuery::parse(context, &["topic"])?;
     if context.metadata().lacks_reassignments {
-        return Err(PageError::Unavailable("No controller has listed the reassignments in progress.".to_owned()));
+        return Err(PageError::Unavailable("Try again once the cluster has a controller.".to_owned()));
     }
     let mut all = Vec::new();
     for topic in context.metadata().topics.values().filter(|topic| list.matches(&topic.name)) {

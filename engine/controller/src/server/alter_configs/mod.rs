@@ -383,13 +383,7 @@ mod tests {
     ) -> Result<String, ErrorCode> {
         let current: Configs = [("retention.ms".into(), "1".into()), (THROTTLED.into(), "0:1".into())].into();
         let id = Uuid::from_bytes([1; 16]);
-        let topic = TopicImage {
-            id,
-            name: "orders".to_owned(),
-            configs: current.clone(),
-            was_tiering_disabled: false,
-            partitions: Vec::new(),
-        };
+        let topic = TopicImage { configs: current.clone(), ..TopicImage::new(id, "orders", Vec::new()) };
         let mut image = Image::default();
         image.apply(MetadataIndex::new(1), &TopicCreated { topic: Arc::new(topic) }.into());
         let config = |&(name, config_operation, value): &Entry<'_>| AlterableConfig {
