@@ -144,7 +144,7 @@ mod tests {
     use std::sync::Arc;
 
     use sakia_metadata::event::TopicCreated;
-    use sakia_metadata::image::{Configs, TopicImage};
+    use sakia_metadata::image::TopicImage;
     use sakia_protocol::ids::{MetadataIndex, Uuid};
 
     use super::*;

@@ -311,7 +311,7 @@ mod tests {
 
     use sakia_coordinator::group::request::commit_error_response;
     use sakia_metadata::event::TopicCreated;
-    use sakia_metadata::image::{Configs, PartitionImage, TopicImage};
+    use sakia_metadata::image::{PartitionImage, TopicImage};
     use sakia_protocol::ids::MetadataIndex;
     use sakia_protocol::messages::offset_commit::OffsetCommitRequestTopic;
     use sakia_protocol::messages::offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
