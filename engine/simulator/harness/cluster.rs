@@ -400,6 +400,13 @@ impl Cluster {
         self.world.block_on(&self.client_machine, limit, client)
     }
 
+    /// Runs `requests` with a new client, and returns their result. They must finish within a minute.
+    #[track_caller]
+    pub fn with_client<T: 'static>(&self, id: &str, requests: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
+        let kafka = KafkaClient::new(id, &self.hosts());
+        self.run_client(super::MINUTE, async move { requests(kafka).await }).expect("the client timed out")
+    }
+
     pub fn create_topic(&self, name: &str, partitions: i32, replicas: i16, configs: &[(&str, &str)]) {
         let kafka = KafkaClient::new("admin", &self.hosts());
         let name = name.to_owned();

@@ -17,15 +17,9 @@ use crate::tests::tiered::tier;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 
-fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let client = async move { client(&kafka).await };
-    cluster.run_client(MINUTE, client).expect("the client timed out")
-}
-
 fn describe(cluster: &Cluster, broker: usize, request: DescribeReplicasRequest) -> Vec<TopicReplicas> {
     let id = cluster.brokers[broker].id;
-    let response = run(cluster, async move |kafka| {
+    let response = cluster.with_client("admin", async move |kafka| {
         kafka.refresh(&[]).await.expect("metadata should be available");
         kafka.peer(id).expect("the broker is listed").call(&request, 0, MINUTE).await
     });
@@ -47,7 +41,7 @@ fn indexes(topic: &TopicReplicas) -> Vec<i32> {
 fn totals_cover_all_shards_whichever_partitions_are_listed() {
     let cluster = Cluster::started(1, &ClusterSpec { brokers: 1, shards: 2, ..ClusterSpec::default() });
     let values = [Bytes::from_static(b"a"), Bytes::from_static(b"b"), Bytes::from_static(b"c")];
-    let batch_bytes = run(&cluster, async move |kafka| {
+    let batch_bytes = cluster.with_client("admin", async move |kafka| {
         for (name, partitions) in [("before", 2), ("wide", 300), ("after", 2)] {
             kafka.create_topic(name, partitions, 1, &[]).await;
         }
@@ -85,7 +79,7 @@ fn totals_cover_all_shards_whichever_partitions_are_listed() {
 fn log_end_offset_includes_unwritten_batches() {
     let cluster = Cluster::started(1, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
     let batch = || producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![0; 100_000])]);
-    run(&cluster, async move |kafka| {
+    cluster.with_client("admin", async move |kafka| {
         kafka.create_topic("stalled", 1, 1, &[]).await;
         kafka.send("stalled", &batch()).await;
     });
@@ -101,7 +95,7 @@ fn log_end_offset_includes_unwritten_batches() {
 fn reason_for_direct_replication_follows_the_config_and_the_bucket() {
     let cluster = Cluster::started(2, &ClusterSpec::default());
     let history = History::new();
-    run(&cluster, async |kafka| kafka.create_topic("orders", 1, 2, &[]).await);
+    cluster.with_client("admin", async |kafka| kafka.create_topic("orders", 1, 2, &[]).await);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let workload = Workload::steady(&tp, "writer", Acks::All);
@@ -122,7 +116,7 @@ fn reason_for_direct_replication_follows_the_config_and_the_bucket() {
     cluster.bucket.change_faults(|faults| faults.availability = Availability::Up);
     assert_eq!(reason_after(20 * SECOND), None);
 
-    run(&cluster, async |kafka| kafka.alter_topic("orders", "remote.wal.storage.enable", "false").await);
+    cluster.with_client("admin", async |kafka| kafka.alter_topic("orders", "remote.wal.storage.enable", "false").await);
     assert_eq!(reason_after(SECOND).as_deref(), Some("topic_disabled"));
 }
 

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 
 use crate::harness::SECOND;
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::generator::TIERED_STORAGE_CONFIGS;
 use crate::workloads::producer::encode;
@@ -27,9 +26,8 @@ fn topic_series(cluster: &Cluster) -> BTreeSet<(i32, String)> {
 
 /// Creates a tiered topic, writes to it, reads it from tiered storage and commits an offset for it.
 fn use_topic(cluster: &Cluster, topic: &str, ack: &'static str) {
-    let kafka = KafkaClient::new("churn", &cluster.hosts());
     let topic = topic.to_owned();
-    let using = async move {
+    cluster.with_client("churn", async move |kafka| {
         let tiered =
             [("remote.storage.enable", "true"), ("internal.segment.bytes", "20000"), ("local.retention.bytes", "1")];
         kafka.create_topic(&topic, 2, 2, &[&tiered[..], &[("remote.wal.ack", ack)]].concat()).await;
@@ -42,16 +40,13 @@ fn use_topic(cluster: &Cluster, topic: &str, ack: &'static str) {
         while kafka.commit(&topic, &(topic.clone(), 0), 3).await.is_err() {
             sakia_io::sleep(SECOND / 10).await;
         }
-    };
-    cluster.run_client(60 * SECOND, using).expect("the topic should be usable");
+    });
     cluster.world.run_for(2 * SECOND);
 }
 
 fn delete_topic(cluster: &Cluster, topic: &str) {
-    let kafka = KafkaClient::new("churn", &cluster.hosts());
     let topic = topic.to_owned();
-    let deleting = async move { kafka.delete_topic(&topic).await };
-    cluster.run_client(60 * SECOND, deleting).expect("topic deletion timed out");
+    cluster.with_client("churn", async move |kafka| kafka.delete_topic(&topic).await);
     cluster.world.run_for(2 * SECOND);
 }
 

@@ -11,29 +11,21 @@ use sakia_protocol::batch::{BatchBuilder, Compression};
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
 use crate::faults::config_changes::ConfigChange;
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::tests::admin::dynamic_config::try_alter;
 use crate::workloads::producer::encode;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const UNCLEAN: &str = "unclean.leader.election.enable";
-
-fn admin<T: 'static>(cluster: &Cluster, task: impl AsyncFnOnce(&KafkaClient) -> T + 'static) -> T {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let running = async move { task(&kafka).await };
-    cluster.run_client(TIMEOUT, running).expect("the requests timed out")
-}
 
 /// Appends one record to the topic `orders` and returns its offset.
 fn send(cluster: &Cluster, value: &'static str) -> i64 {
-    admin(cluster, async move |kafka| {
+    cluster.with_client("admin", async move |kafka| {
         kafka.send("orders", &encode(BatchBuilder::new(Compression::None), &[Bytes::from(value)])).await
     })
 }
 
 fn has_leader(cluster: &Cluster) -> bool {
-    admin(cluster, async |kafka| {
+    cluster.with_client("admin", async |kafka| {
         for _ in 0..100 {
             if let Ok((_, partition)) = kafka.partition("orders", 0).await {
                 return partition.leader.is_some();
@@ -49,7 +41,7 @@ fn has_leader(cluster: &Cluster) -> bool {
 fn assert_unclean_election_after(enable: impl FnOnce(&mut Cluster)) {
     let mut cluster = Cluster::started(7, &ClusterSpec::default());
     let tp: TopicPartition = ("orders".to_owned(), 0);
-    admin(&cluster, async |kafka| {
+    cluster.with_client("admin", async |kafka| {
         kafka
             .create_topic("orders", 1, 2, &[("remote.wal.storage.enable", "false"), ("min.insync.replicas", "1")])
             .await;
@@ -80,7 +72,7 @@ fn assert_unclean_election_after(enable: impl FnOnce(&mut Cluster)) {
 #[test]
 fn enabling_unclean_elections_on_a_topic_brings_its_offline_partition_back() {
     assert_unclean_election_after(|cluster| {
-        admin(cluster, async |kafka| kafka.alter_topic("orders", UNCLEAN, "TRUE").await)
+        cluster.with_client("admin", async |kafka| kafka.alter_topic("orders", UNCLEAN, "TRUE").await)
     });
 }
 

@@ -5,10 +5,9 @@ use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use crate::checkers::history::History;
-use crate::harness::client::KafkaClient;
+use crate::harness::SECOND;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::generator::TIERED_STORAGE_CONFIGS;
-use crate::harness::{MINUTE, SECOND};
 use crate::tests::tiered::tier::Fixture;
 
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
@@ -23,8 +22,7 @@ fn start_cluster(extra: &[(&'static str, &str)]) -> Cluster {
 /// Commits an offset, rolls the segment with commits of another group, restarts all brokers and fetches the offset.
 fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], topic_configs: &'static [(&str, &str)]) {
     let mut cluster = start_cluster(broker_configs);
-    let kafka = KafkaClient::new("committer", &cluster.hosts());
-    let committing = async move {
+    cluster.with_client("committer", async move |kafka| {
         kafka.create_topic("orders", 1, 2, &[]).await;
         kafka.create_topic(OFFSETS_TOPIC, 1, 2, topic_configs).await;
         for group in std::iter::once("idle").chain(["busy"; 10]) {
@@ -33,21 +31,18 @@ fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], top
             }
             sleep(SECOND).await;
         }
-    };
-    cluster.run_client(MINUTE, committing).expect("offsets are committed");
+    });
     cluster.stop_broker(0);
     cluster.stop_broker(1);
     cluster.start_missing();
-    let kafka = KafkaClient::new("fetcher", &cluster.hosts());
-    let fetching = async move {
+    let offset = cluster.with_client("fetcher", async move |kafka| {
         loop {
             match kafka.committed("idle", &("orders".to_owned(), 0)).await {
                 Ok(offset) => return offset,
                 Err(_) => sleep(SECOND / 10).await,
             }
         }
-    };
-    let offset = cluster.run_client(MINUTE, fetching).expect("the coordinator loads");
+    });
     assert_eq!(offset, 42, "broker configs {broker_configs:?}, topic configs {topic_configs:?}");
 }
 

@@ -8,8 +8,7 @@ use sakia_log::checkpoint::CLEAN_SHUTDOWN_FILE;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 
 use crate::checkers::checks;
-use crate::harness::MINUTE;
-use crate::harness::client::{KafkaClient, ProduceParams};
+use crate::harness::client::ProduceParams;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::workloads::producer;
 
@@ -25,8 +24,7 @@ fn shutdown_with_many_logs_on_a_slow_disk_is_clean_and_survives_a_power_loss() {
 
     for round in 0..3 {
         checks::wait_full_isr(&cluster, &partitions);
-        let kafka = KafkaClient::new("producer", &cluster.hosts());
-        let producing = async move {
+        cluster.with_client("producer", async move |kafka| {
             assert!(kafka.records(TOPIC).await.iter().all(|log| log.len() == round), "round {round}");
             let (id, view) = kafka.partition(TOPIC, 0).await.unwrap();
             let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"value")]);
@@ -34,8 +32,7 @@ fn shutdown_with_many_logs_on_a_slow_disk_is_clean_and_survives_a_power_loss() {
                 let batch = ProduceParams { topic: TOPIC, id, partition, acks: 1, records: &records };
                 assert_eq!(kafka.produce(view.leader.unwrap(), batch).await.unwrap().error_code, 0);
             }
-        };
-        cluster.run_client(MINUTE, producing).expect("producer timed out");
+        });
 
         let disk = cluster.brokers[0].machine.disk();
         let started = cluster.world.now();

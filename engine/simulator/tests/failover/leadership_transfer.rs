@@ -9,8 +9,6 @@ use usize_cast::IntoUsize;
 
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
-use crate::harness::MINUTE;
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::scenario::Fault;
 use crate::harness::scenario_builder::{Load, MinIsr, ScenarioBuilder};
@@ -78,9 +76,7 @@ fn preferred_leader_election_reports_moved_partitions() {
     let before = elections(&cluster);
     assert!(before >= 3, "{before} elections");
     for expected in [3, 0] {
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let electing = async move { kafka.elect_preferred().await };
-        let results = cluster.run_client(MINUTE, electing).expect("request should complete");
+        let results = cluster.with_client("admin", async move |kafka| kafka.elect_preferred().await);
         let results = results.expect("request should succeed");
         assert_eq!(results.len(), expected, "partitions that already have their preferred leader should be omitted");
         assert!(results.iter().all(|result| result.error_code == ErrorCode::None.code()), "{results:?}");

@@ -317,13 +317,11 @@ fn followers_read_compressed_slices() {
 #[ignore = "slow"]
 fn record_after_two_idle_minutes_commits_without_delay() {
     let fixture = Fixture::new(12);
-    let kafka = KafkaClient::new("early", &fixture.cluster.hosts());
     let topic = fixture.partitions[0].0.clone();
-    let writing = async move {
+    fixture.cluster.with_client("early", async move |kafka| {
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"early")]);
         kafka.send(&topic, &records).await
-    };
-    fixture.cluster.run_client(TIMEOUT, writing).expect("the write timed out");
+    });
     // Opening a new connection would exceed the latency bound below.
     fixture.cluster.bucket.change_faults(|faults| faults.connect_latency = Duration::from_millis(100));
     // Skip the label requests at broker startup.

@@ -12,7 +12,6 @@ use crate::faults::unresponsive_brokers::{
     FAILOVER_BOUND, LastingFault, TOPIC, assert_writable, hosts_without, partitions,
 };
 use crate::harness::SECOND;
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::trace;
 use crate::tests::controller::deployment;
@@ -33,11 +32,9 @@ impl Fixture {
     }
 
     fn write_to(cluster: Cluster, ack: &'static str) -> Self {
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let replicas = vec![vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]];
         let configs = [("min.insync.replicas", "2"), ("remote.wal.ack", ack)];
-        let creating = async move { kafka.create_assigned_topic(TOPIC, replicas, &configs).await };
-        cluster.run_client(60 * SECOND, creating).expect("topic creation timed out");
+        cluster.with_client("admin", async move |kafka| kafka.create_assigned_topic(TOPIC, replicas, &configs).await);
         let history = History::new();
         // The last partition is idle, so that all its replicas have every record throughout.
         for tp in &partitions()[..2] {

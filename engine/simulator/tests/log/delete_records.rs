@@ -56,9 +56,8 @@ fn lose_disk(cluster: &mut Cluster, broker: usize) {
 
 /// Sends DeleteRecords, retrying on transient errors. Returns the error code and the low watermark.
 fn delete(cluster: &Cluster, tp: &TopicPartition, before: i64) -> (ErrorCode, i64) {
-    let kafka = KafkaClient::new("deleting", &cluster.hosts());
     let tp = tp.clone();
-    let deleting = async move {
+    cluster.with_client("deleting", async move |kafka| {
         loop {
             let _ = kafka.refresh(&[&tp.0]).await;
             let Ok(response) = kafka.delete_records(&tp, before).await else { continue };
@@ -67,15 +66,13 @@ fn delete(cluster: &Cluster, tp: &TopicPartition, before: i64) -> (ErrorCode, i6
                 code => return (code, response.low_watermark),
             }
         }
-    };
-    cluster.run_client(MINUTE, deleting).expect("partition should have a leader")
+    })
 }
 
 /// Returns the leader's log start offset, and the error codes of fetches just below it and at it.
 fn start(cluster: &Cluster, tp: &TopicPartition) -> (i64, [ErrorCode; 2]) {
-    let kafka = KafkaClient::new("reading", &cluster.hosts());
     let tp = tp.clone();
-    let reading = async move {
+    cluster.with_client("reading", async move |kafka| {
         loop {
             let _ = kafka.refresh(&[&tp.0]).await;
             let Ok(start) = kafka.offset(&tp.0, 0, EARLIEST).await else { continue };
@@ -98,8 +95,7 @@ fn start(cluster: &Cluster, tp: &TopicPartition) -> (i64, [ErrorCode; 2]) {
             }
             return (start, codes);
         }
-    };
-    cluster.run_client(MINUTE, reading).expect("partition should have a leader")
+    })
 }
 
 /// Returns the log start offset from a broker's checkpoint file.
@@ -258,13 +254,13 @@ fn follower_that_resets_its_log_does_not_wait_for_the_records_that_it_dropped() 
 #[test]
 fn follower_that_skips_a_deleted_marker_does_not_keep_the_transaction_open() {
     let (mut cluster, tp) = start_with_records(11, DIRECT);
-    let kafka = KafkaClient::new("transacting", &cluster.hosts());
     let partition = tp.clone();
-    let opening = async move {
-        let mut client = TxnClient::init(kafka, "app", TransactionVersion::V2, MINUTE / 4).await?;
-        client.send(&partition, &["value".into()]).await
-    };
-    cluster.run_client(MINUTE, opening).expect("the transaction timed out").unwrap();
+    cluster
+        .with_client("transacting", async move |kafka| {
+            let mut client = TxnClient::init(kafka, "app", TransactionVersion::V2, MINUTE / 4).await?;
+            client.send(&partition, &["value".into()]).await
+        })
+        .unwrap();
     let follower = 1 - checks::leader_of(&cluster, &tp);
     cluster.crash_broker(follower, Crash::Kill);
     // The coordinator aborts the transaction.

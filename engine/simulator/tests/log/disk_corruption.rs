@@ -18,7 +18,6 @@ use usize_cast::{FromUsize, IntoUsize};
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::harness::MINUTE;
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, key_space};
 use crate::tests::object_ack::missing_objects::elect_unclean;
 use crate::workloads::producer::Workload;
@@ -265,18 +264,16 @@ fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
     let texts = [("offsets.topic.num.partitions", "1"), ("offsets.topic.replication.factor", "1")];
     let configs = texts.map(|(name, value)| (name, value.to_owned())).into();
     let mut cluster = Cluster::started(seed, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
-    let kafka = KafkaClient::new("committing", &cluster.hosts());
     let tp = ("orders".to_owned(), 0);
     let committed = tp.clone();
-    let committing = async move {
+    cluster.with_client("committing", async move |kafka| {
         kafka.create_topic("orders", 1, 1, &[]).await;
         for offset in 0..GROUPS {
             while kafka.commit(&format!("group-{offset}"), &committed, offset).await.is_err() {
                 sleep(Duration::from_millis(20)).await;
             }
         }
-    };
-    cluster.run_client(MINUTE, committing).expect("offset commits timed out");
+    });
     // After a clean shutdown, startup validates only the end of a log.
     cluster.stop_broker(0);
     let disk = cluster.brokers[0].machine.disk();
@@ -286,8 +283,7 @@ fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
     let result = disk.corrupt(&path, u64::from_usize(at), &[log[at] ^ 0x55]);
     result.expect("the position should be inside the file");
     cluster.start_broker(0);
-    let kafka = KafkaClient::new("asking", &cluster.hosts());
-    let request = async move {
+    cluster.with_client("asking", async move |kafka| {
         let mut contents = Vec::new();
         for number in 0..GROUPS {
             contents.push(loop {
@@ -298,8 +294,7 @@ fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
             });
         }
         contents
-    };
-    cluster.run_client(MINUTE, request).expect("the coordinator should finish loading")
+    })
 }
 
 #[test]

@@ -11,7 +11,7 @@ use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
-use crate::harness::client::{KafkaClient, ProduceParams};
+use crate::harness::client::ProduceParams;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::{MINUTE, SECOND};
 use crate::tests::log::log_dirs::{acknowledged, produce_error};
@@ -39,7 +39,7 @@ impl Fixture {
         cluster.world.run_for(3 * SECOND);
         let history = History::new();
         let tp = ("orders".to_owned(), 0);
-        admin(&cluster, async |kafka| {
+        cluster.with_client("admin", async |kafka| {
             kafka.create_topic("orders", 1, 2, &[("internal.segment.bytes", "262144")]).await
         });
         let workload = Workload { value_bytes: 3000..5000, ..Workload::steady(&tp, "writer", Acks::All) };
@@ -73,12 +73,6 @@ impl Fixture {
     }
 }
 
-fn admin<T: 'static>(cluster: &Cluster, request: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let requesting = async move { request(kafka).await };
-    cluster.run_client(MINUTE, requesting).expect("request timed out")
-}
-
 #[test]
 fn full_leader_serves_reads_and_offset_commits_and_resumes_when_space_is_added() {
     for seed in sample_seeds(1..=4) {
@@ -86,7 +80,7 @@ fn full_leader_serves_reads_and_offset_commits_and_resumes_when_space_is_added()
         test.fill_leader();
         let count = acknowledged(&test.history, &test.tp);
         let tp = test.tp.clone();
-        let records = admin(&test.cluster, async move |kafka| {
+        let records = test.cluster.with_client("admin", async move |kafka| {
             while kafka.commit("group", &tp, 7).await.is_err() {
                 sakia_io::sleep(SECOND / 10).await;
             }
@@ -117,7 +111,7 @@ fn retention_frees_a_full_disk() {
         let test = Fixture::start(5);
         test.fill_leader();
         test.cluster.brokers[test.leader].machine.disk().set_capacity(capacity_bytes);
-        admin(&test.cluster, async |kafka| kafka.alter_topic("orders", "retention.bytes", "100000").await);
+        test.cluster.with_client("admin", async |kafka| kafka.alter_topic("orders", "retention.bytes", "100000").await);
         test.assert_writes_resume();
     }
 }
@@ -129,7 +123,7 @@ fn deleting_a_topic_frees_a_disk_on_which_every_write_fails() {
     test.cluster.world.run_for(2 * SECOND);
     broker.machine.disk().fail_writes(DiskFault::all().with(ENOSPC));
     test.wait_until_full(test.leader);
-    admin(&test.cluster, async |kafka| kafka.delete_topic("orders").await);
+    test.cluster.with_client("admin", async |kafka| kafka.delete_topic("orders").await);
     test.cluster.world.run_for(SECOND);
     assert_eq!(broker.partition_dir(&test.tp), None);
     broker.machine.disk().heal();
@@ -195,11 +189,11 @@ fn nothing_is_lost_when_writes_fail_for_lack_of_space() {
 #[test]
 pub fn batch_after_a_rejected_one_is_rejected_too_until_that_one_is_retried() {
     let cluster = Cluster::started(9, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
-    admin(&cluster, async |kafka| kafka.create_topic("orders", 1, 1, &[]).await);
+    cluster.with_client("admin", async |kafka| kafka.create_topic("orders", 1, 1, &[]).await);
     cluster.world.run_for(SECOND);
     let broker = cluster.brokers[0].id;
     let send = |sequence| {
-        admin(&cluster, async move |kafka| {
+        cluster.with_client("admin", async move |kafka| {
             let producer =
                 BatchProducer { id: ProducerId::new(1), epoch: ProducerEpoch::new(0), base_sequence: Some(sequence) };
             let records = producer::encode(BatchBuilder::new(Compression::None).producer(producer), &[Bytes::new()]);
@@ -213,7 +207,7 @@ pub fn batch_after_a_rejected_one_is_rejected_too_until_that_one_is_retried() {
     let disk = cluster.brokers[0].machine.disk();
     disk.fail_writes(DiskFault::all().with(ENOSPC));
     // The directory is found to be full when the broker records the new metadata.
-    admin(&cluster, async |kafka| kafka.create_topic("other", 1, 1, &[]).await);
+    cluster.with_client("admin", async |kafka| kafka.create_topic("other", 1, 1, &[]).await);
     cluster.world.run_for(SECOND / 10);
     assert_eq!(send(1), ErrorCode::KafkaStorageError);
     disk.heal();

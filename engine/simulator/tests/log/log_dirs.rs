@@ -82,31 +82,27 @@ pub fn acknowledged(history: &History, tp: &TopicPartition) -> usize {
 
 /// Sends one record with acks=1 to a broker, and returns the error code.
 pub fn produce_error(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> ErrorCode {
-    let kafka = KafkaClient::new("probe", &cluster.hosts());
     let id = cluster.brokers[broker].id;
     let (name, index) = tp.clone();
-    let sending = async move {
+    let response = cluster.with_client("probe", async move |kafka| {
         let records = Some(producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"probe")]));
         let partition_data = vec![PartitionProduceData { index, records }];
         let topic_data = vec![TopicProduceData { name, partition_data, ..Default::default() }];
         let request = ProduceRequest { acks: 1, timeout_ms: 1000, topic_data, ..Default::default() };
         kafka.refresh(&[]).await.expect("metadata should be available");
         kafka.peer(id).expect("the broker is listed").call(&request, 9, MINUTE).await
-    };
-    let response = cluster.run_client(MINUTE, sending).expect("request timed out");
+    });
     ErrorCode::from_wire(response.expect("the broker should respond").responses[0].partition_responses[0].error_code)
 }
 
 /// Returns the path, the error and the number of partitions of `TOPIC` for each of a broker's log directories.
 fn describe_log_dirs(cluster: &Cluster, broker: usize) -> Vec<(String, ErrorCode, usize)> {
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let id = cluster.brokers[broker].id;
-    let describing = async move {
+    let response = cluster.with_client("admin", async move |kafka| {
         kafka.refresh(&[]).await.expect("metadata should be available");
         let request = DescribeLogDirsRequest { topics: None };
         kafka.peer(id).expect("the broker is listed").call(&request, 4, MINUTE).await
-    };
-    let response = cluster.run_client(MINUTE, describing).expect("request timed out");
+    });
     let results = response.expect("the broker should respond").results.into_iter().map(|result| {
         if result.error_code == ErrorCode::None.code() {
             assert!((1..result.total_bytes).contains(&result.usable_bytes), "{result:?}");

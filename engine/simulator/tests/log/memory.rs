@@ -84,28 +84,24 @@ fn read_cache_borrows_unused_memory_and_returns_it_to_the_tails() {
     let cluster = Cluster::started(11, &spec);
     cluster.create_topic("orders", 1, 1, &[("remote.wal.storage.enable", "false")]);
     let write = || {
-        let kafka = KafkaClient::new("writer", &cluster.hosts());
-        let writing = async move {
+        cluster.with_client("writer", async move |kafka| {
             let batch = encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![7; BATCH_BYTES])]);
             for _ in 0..BATCHES {
                 kafka.send("orders", &batch).await;
             }
-        };
-        cluster.run_client(TIMEOUT, writing).expect("all records should be acknowledged");
+        });
     };
     let cached_mib = || cluster.metric("sakia_read_cache_bytes", "") >> 20;
     write();
     // The tail of an idle log is released.
     cluster.world.run_for(TIMEOUT);
-    let kafka = KafkaClient::new("reader", &cluster.hosts());
-    let reading = async move {
+    cluster.with_client("reader", async move |kafka| {
         let (id, _) = kafka.partition("orders", 0).await.expect("metadata should be available");
         for offset in 0..BATCHES {
             let read = FetchParams { id, partition: 0, offset, leader_epoch: -1, bytes_max: 1, rack: "" };
             kafka.fetch(1, read).await.expect("request should complete");
         }
-    };
-    cluster.run_client(TIMEOUT, reading).expect("all records should be read");
+    });
     assert!((12..=16).contains(&cached_mib()), "{} MiB", cached_mib());
     write();
     cluster.world.run_for(Duration::from_secs(2));

@@ -1,6 +1,5 @@
 //! Deleting files delays neither writes nor role changes, however long it takes (docs/design/deletion.md).
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,17 +42,11 @@ async fn write(kafka: &KafkaClient) -> Duration {
     slowest
 }
 
-fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
-    let kafka = KafkaClient::new("client", &cluster.hosts());
-    let running = async move { client(kafka).await };
-    cluster.run_client(MINUTE, running).expect("the client should finish")
-}
-
 /// Starts a cluster with [`SEGMENTS`] segments on each broker, each of which takes an hour to delete.
 fn start() -> Cluster {
     let configs = vec![("log.retention.check.interval.ms", "200".to_owned())];
     let cluster = Cluster::started(1, &ClusterSpec { configs, ..ClusterSpec::default() });
-    run(&cluster, async |kafka| {
+    cluster.with_client("client", async |kafka| {
         create(&kafka, "orders").await;
         write(&kafka).await;
     });
@@ -77,7 +70,7 @@ fn assert_deletions_complete(cluster: &mut Cluster) {
 #[test]
 fn retention_does_not_delay_writes() {
     let mut cluster = start();
-    let (slowest, log_start) = run(&cluster, async |kafka| {
+    let (slowest, log_start) = cluster.with_client("client", async |kafka| {
         kafka.alter_topic("orders", "retention.bytes", "1").await;
         (write(&kafka).await, kafka.offset("orders", 0, EARLIEST).await)
     });
@@ -91,14 +84,14 @@ fn retention_does_not_delay_writes() {
 fn topic_deletion_does_not_delay_role_changes_or_restarts() {
     let mut cluster = start();
     let started_at = cluster.world.now();
-    run(&cluster, async |kafka| {
+    cluster.with_client("client", async |kafka| {
         kafka.delete_topic("orders").await;
         create(&kafka, "orders").await;
         assert_eq!(kafka.send("orders", &large_batch()).await, 0);
     });
     let elapsed = cluster.world.now() - started_at;
     assert!(elapsed < Duration::from_secs(1), "the new topic accepted a write after {elapsed:?}");
-    let slowest = run(&cluster, async |kafka| write(&kafka).await);
+    let slowest = cluster.with_client("client", async |kafka| write(&kafka).await);
     assert!(slowest < LATENCY_MAX, "a write took {slowest:?}");
     assert_eq!(count_deleting(&cluster), 2);
 
@@ -107,6 +100,6 @@ fn topic_deletion_does_not_delay_role_changes_or_restarts() {
         cluster.crash_broker(broker, Crash::Kill);
     }
     cluster.start_missing();
-    assert_eq!(run(&cluster, async |kafka| kafka.send("orders", &large_batch()).await), SEGMENTS + 1);
+    assert_eq!(cluster.with_client("client", async |kafka| kafka.send("orders", &large_batch()).await), SEGMENTS + 1);
     assert_deletions_complete(&mut cluster);
 }

@@ -10,10 +10,9 @@ use tracing::Level;
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
-use crate::harness::client::KafkaClient;
+use crate::harness::SECOND;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
-use crate::harness::{MINUTE, SECOND};
 use crate::workloads::producer::Workload;
 
 /// Starts a cluster with a `min.insync.replicas=2` topic and an acks=all producer.
@@ -98,9 +97,7 @@ fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
         cluster.brokers[preferred].machine.disk().slow(Duration::from_millis(400));
         // The replica must lag, but still be in the ISR.
         cluster.world.run_for(SECOND);
-        let kafka = KafkaClient::new("electing", &cluster.hosts());
-        let electing = async move { kafka.elect_preferred().await };
-        let elected = cluster.run_client(MINUTE, electing).expect("request should complete");
+        let elected = cluster.with_client("electing", async move |kafka| kafka.elect_preferred().await);
         let mut results = elected.expect("request should complete").into_iter();
         assert!(
             results.any(|result| result.error_code == ErrorCode::RequestTimedOut.code()),

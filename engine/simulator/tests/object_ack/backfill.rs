@@ -104,11 +104,9 @@ impl Fixture {
 
     /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
     fn send(&self, records: &Bytes) -> i64 {
-        let kafka = KafkaClient::new("again", &self.cluster.hosts());
         let topic = self.tp.0.clone();
         let records = records.clone();
-        let sending = async move { kafka.send(&topic, &records).await };
-        self.cluster.run_client(MINUTE, sending).expect("partition should have a leader")
+        self.cluster.with_client("again", async move |kafka| kafka.send(&topic, &records).await)
     }
 }
 
@@ -178,16 +176,14 @@ fn leader_deposed_during_backfill_rejoins_isr_with_whole_log() {
     let log = checks::read_replica_log(&fixture.cluster.brokers[deposed], &fixture.tp).expect("log should exist");
     assert_eq!(log.start, 0, "a replica in the ISR must have the oldest records");
 
-    let kafka = KafkaClient::new("switching", &fixture.cluster.hosts());
-    let switching = async move {
+    fixture.cluster.with_client("switching", async move |kafka| {
         kafka.alter_topic("orders", "remote.wal.ack", "replica").await;
         sleep(3 * SECOND).await;
         while kafka.elect_preferred().await.is_err() {
             sleep(Duration::from_millis(20)).await;
         }
         sleep(3 * SECOND).await;
-    };
-    fixture.cluster.run_client(MINUTE, switching).expect("switch timed out");
+    });
     assert_eq!(fixture.leader(), deposed);
     checks::finish(&mut fixture.cluster, &fixture.history, &[]);
 }
@@ -197,9 +193,9 @@ fn leader_deposed_during_backfill_rejoins_isr_with_whole_log() {
 #[ignore = "slow"]
 fn retry_to_leader_without_local_log_is_deduplicated() {
     let mut fixture = Fixture::new(4);
-    let kafka = KafkaClient::new("again", &fixture.cluster.hosts());
-    let request = async move { kafka.producer_id().await.expect("request should succeed") };
-    let (id, epoch) = fixture.cluster.run_client(MINUTE, request).expect("request should complete");
+    let (id, epoch) = fixture
+        .cluster
+        .with_client("again", async move |kafka| kafka.producer_id().await.expect("request should succeed"));
     let producer = BatchProducer { id: ProducerId::new(id), epoch: ProducerEpoch::new(epoch), base_sequence: Some(0) };
     let values = [Bytes::from_static(b"again:0 value")];
     let encoding = async move { producer::encode(BatchBuilder::new(Compression::None).producer(producer), &values) };
@@ -228,16 +224,14 @@ fn objects_of_lost_leader_are_kept_until_their_records_are_deleted() {
     fixture.cluster.world.run_for(5 * SECOND);
     assert_eq!(count_objects(&fixture.cluster, &first), written, "the objects are the only copy and must be kept");
     fixture.cluster.heal();
-    let kafka = KafkaClient::new("deleting", &fixture.cluster.hosts());
     let tp = fixture.tp.clone();
-    let deleting = async move {
+    let response = fixture.cluster.with_client("deleting", async move |kafka| {
         // The first bootstrap broker may be the one that is still starting.
         while kafka.refresh(&[&tp.0]).await.is_err() {
             sleep(Duration::from_millis(20)).await;
         }
         kafka.delete_records(&tp, -1).await
-    };
-    let response = fixture.cluster.run_client(MINUTE, deleting).expect("request should complete");
+    });
     let response = response.expect("request should complete");
     assert_eq!(response.error_code, 0);
     let left = fixture.cluster.world.run_until(2 * MINUTE, |_| count_objects(&fixture.cluster, &first) == 0);
@@ -253,9 +247,9 @@ fn checkpoints_drop_deleted_partitions() {
     let cluster = Cluster::started(6, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
     let history = History::new();
     for (topic, records_max) in [("orders", u64::MAX), ("returns", 100)] {
-        let kafka = KafkaClient::new(topic, &cluster.hosts());
-        let creating = async move { kafka.create_topic(topic, 1, 1, &[("remote.wal.ack", "object")]).await };
-        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+        cluster.with_client(topic, async move |kafka| {
+            kafka.create_topic(topic, 1, 1, &[("remote.wal.ack", "object")]).await
+        });
         let writing = Workload { records_max, ..Workload::steady(&(topic.to_owned(), 0), topic, Acks::All) };
         cluster.spawn_producer(&history, writing);
     }
@@ -267,9 +261,7 @@ fn checkpoints_drop_deleted_partitions() {
     };
     cluster.world.run_for(20 * SECOND);
     assert_eq!(checkpoint_sizes(), Some((2, 2)));
-    let kafka = KafkaClient::new("deleting", &cluster.hosts());
-    let deleting = async move { kafka.delete_topic("returns").await };
-    cluster.run_client(MINUTE, deleting).expect("topic deletion timed out");
+    cluster.with_client("deleting", async move |kafka| kafka.delete_topic("returns").await);
     cluster.world.run_for(10 * SECOND);
     assert_eq!(checkpoint_sizes(), Some((1, 1)));
 }

@@ -122,9 +122,8 @@ fn wait_for_high_watermark(cluster: &Cluster, tp: &TopicPartition, limit: Durati
 
 /// Triggers an unclean election, retrying until a candidate is available.
 pub fn elect_unclean(cluster: &Cluster, tp: &TopicPartition) -> ErrorCode {
-    let kafka = KafkaClient::new("electing", &cluster.hosts());
     let tp = tp.clone();
-    let electing = async move {
+    cluster.with_client("electing", async move |kafka| {
         loop {
             match kafka.elect_uncleanly(&tp).await {
                 Ok(ErrorCode::EligibleLeadersNotAvailable) | Err(_) => {}
@@ -132,8 +131,7 @@ pub fn elect_unclean(cluster: &Cluster, tp: &TopicPartition) -> ErrorCode {
             }
             sleep(Duration::from_millis(50)).await;
         }
-    };
-    cluster.run_client(MINUTE, electing).expect("request should complete")
+    })
 }
 
 /// Returns the name of the producer whose record is at `offset` in a broker's log.
@@ -404,10 +402,9 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         assert_eq!(cluster.metric("sakia_wal_backfill_blocked", ""), 1, "seed {seed}");
         let fetched = checks::fetch_from_leader(&cluster, &tp, missing.start);
         assert_eq!(ErrorCode::from_wire(fetched.error_code), ErrorCode::KafkaStorageError, "seed {seed}");
-        let kafka = KafkaClient::new("deleting", &cluster.hosts());
         let deleted = tp.clone();
-        let deleting = async move { kafka.delete_records(&deleted, missing.end).await };
-        let response = cluster.run_client(MINUTE, deleting).expect("request should complete");
+        let response =
+            cluster.with_client("deleting", async move |kafka| kafka.delete_records(&deleted, missing.end).await);
         assert_eq!(response.expect("request should complete").error_code, 0, "seed {seed}");
         cluster.world.run_for(Duration::from_secs(5));
         assert_eq!((local(), cluster.metric("sakia_wal_backfill_blocked", "")), (expected, 0), "seed {seed}");

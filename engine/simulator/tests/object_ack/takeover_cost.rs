@@ -128,10 +128,10 @@ fn take_over(load: Load) -> Cost {
     ];
     let spec = ClusterSpec { brokers: load.brokers, shards: load.shards, configs, ..ClusterSpec::default() };
     let mut cluster = Cluster::started(1, &spec);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let replicas = (0..load.partitions).map(|_| vec![1]).collect();
-    let creating = async move { kafka.create_assigned_topic(TOPIC, replicas, &[("remote.wal.ack", "object")]).await };
-    cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+    cluster.with_client("admin", async move |kafka| {
+        kafka.create_assigned_topic(TOPIC, replicas, &[("remote.wal.ack", "object")]).await
+    });
     let partitions: Vec<TopicPartition> = (0..load.partitions).map(|index| (TOPIC.to_owned(), index)).collect();
     checks::high_watermarks(&cluster, &partitions);
     let writing = write(KafkaClient::new("producer", &cluster.hosts()), load);

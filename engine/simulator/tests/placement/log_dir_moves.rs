@@ -48,15 +48,9 @@ impl Fixture {
         fixture
     }
 
-    fn with_client<T: 'static>(&self, client: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
-        let kafka = KafkaClient::new("admin", &self.cluster.hosts());
-        let running = async move { client(kafka).await };
-        self.cluster.run_client(MINUTE, running).expect("request timed out")
-    }
-
     fn call<R: Request + 'static>(&self, broker: usize, request: R, version: i16) -> R::Response {
         let id = self.cluster.brokers[broker].id;
-        self.with_client(async move |kafka| {
+        self.cluster.with_client("admin", async move |kafka| {
             kafka.refresh(&[]).await.expect("metadata should be available");
             kafka.peer(id).expect("the broker is listed").call(&request, version, MINUTE).await.expect("no response")
         })
@@ -64,7 +58,7 @@ impl Fixture {
 
     fn create_topic(&self, name: &'static str, configs: &'static [(&str, &str)]) {
         let replicas = i16::try_from(self.cluster.brokers.len()).expect("value fits the target type");
-        self.with_client(async move |kafka| kafka.create_topic(name, 1, replicas, configs).await);
+        self.cluster.with_client("admin", async move |kafka| kafka.create_topic(name, 1, replicas, configs).await);
         self.cluster.world.run_for(SECOND / 4);
     }
 
@@ -190,7 +184,10 @@ fn crash_at_any_step_leaves_exactly_one_log() {
         let tp = fixture.tp.clone();
         fixture.produce(20 * MS);
         let deleting = async |kafka: Rc<KafkaClient>| kafka.delete_records(&(TOPIC.to_owned(), 0), 50).await;
-        assert_eq!(fixture.with_client(deleting).expect("the broker should respond").low_watermark, 50);
+        assert_eq!(
+            fixture.cluster.with_client("admin", deleting).expect("the broker should respond").low_watermark,
+            50
+        );
         let mut has_completed = false;
         let mut has_crashed_between_renames = false;
         for changes in 1..100 {
@@ -213,7 +210,7 @@ fn crash_at_any_step_leaves_exactly_one_log() {
             fixture.cluster.start_broker(0);
             fixture.wait_for_writes(10);
             assert_eq!(fixture.dirs_of(0, &tp).len(), 1, "seed {seed}, after {changes} changes");
-            let start = fixture.with_client(async |kafka| kafka.offset(TOPIC, 0, EARLIEST).await);
+            let start = fixture.cluster.with_client("admin", async |kafka| kafka.offset(TOPIC, 0, EARLIEST).await);
             assert_eq!(start.ok(), Some(50), "seed {seed}, after {changes} changes");
             if has_completed {
                 break;

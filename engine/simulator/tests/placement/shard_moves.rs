@@ -21,11 +21,9 @@ use crate::workloads::shard_moves::request_move;
 const TOPIC: &str = "orders";
 
 fn try_move(cluster: &Cluster, broker: usize, tp: &TopicPartition, shard: i32) -> MovePartitionResponse {
-    let kafka = KafkaClient::new("mover", &cluster.hosts());
     let id = cluster.brokers[broker].id;
     let tp = tp.clone();
-    let moving = async move { request_move(&kafka, id, tp, shard).await };
-    cluster.run_client(MINUTE, moving).expect("request timed out").expect("no response")
+    cluster.with_client("mover", async move |kafka| request_move(&kafka, id, tp, shard).await).expect("no response")
 }
 
 /// Moves a partition to the other of two shards, and returns the pause.
@@ -38,14 +36,12 @@ pub fn move_to_other_shard(cluster: &Cluster, broker: usize, tp: &TopicPartition
 }
 
 fn placement(cluster: &Cluster, broker: usize, topic: &str) -> Vec<PlacedPartition> {
-    let kafka = KafkaClient::new("asking", &cluster.hosts());
     let id = cluster.brokers[broker].id;
     let request = DescribePlacementRequest { topic: Some(topic.to_owned()) };
-    let describing = async move {
+    let response = cluster.with_client("asking", async move |kafka| {
         kafka.refresh(&[]).await.expect("metadata should be available");
         kafka.peer(id).expect("the broker is listed").call(&request, 0, MINUTE).await
-    };
-    let response = cluster.run_client(MINUTE, describing).expect("request timed out");
+    });
     response.expect("the broker should respond").partitions
 }
 

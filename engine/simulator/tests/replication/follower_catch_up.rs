@@ -46,10 +46,8 @@ struct CatchUp {
 impl Fixture {
     fn new(seed: u64, spec: &ClusterSpec) -> Self {
         let cluster = Cluster::started(seed, spec);
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let count = i32::try_from(PAUSES_MS.len()).expect("value fits the target type");
-        let creating = async move { kafka.create_topic("behind", count, 2, &[]).await };
-        cluster.run_client(TIMEOUT, creating).expect("topic creation timed out");
+        cluster.with_client("admin", async move |kafka| kafka.create_topic("behind", count, 2, &[]).await);
         let partitions: Vec<TopicPartition> = (0..count).map(|partition| ("behind".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         let history = History::new();

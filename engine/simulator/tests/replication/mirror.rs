@@ -32,13 +32,11 @@ fn mirror_survives_random_faults() {
 /// Runs a test against a cluster with an empty, compacted and mirrored topic.
 fn with_mirrored_topic(test: impl AsyncFnOnce(&KafkaClient) + 'static) -> Cluster {
     let cluster = Cluster::started(1, &ClusterSpec::default());
-    let kafka = KafkaClient::new("mirror-admin", &cluster.hosts());
-    let testing = async move {
+    cluster.with_client("mirror-admin", async move |kafka| {
         kafka.create_topic(TOPIC, 1, 2, &[MIRRORING, ("cleanup.policy", "compact")]).await;
         retry(&kafka, async || heartbeat(&kafka).await).await;
         test(&kafka).await;
-    };
-    cluster.run_client(Duration::from_secs(60), testing).expect("the test timed out");
+    });
     cluster
 }
 

@@ -139,10 +139,8 @@ impl Fixture {
 
     /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
     fn send(&self, records: &Bytes) -> i64 {
-        let kafka = KafkaClient::new("again", &self.cluster.hosts());
         let records = records.clone();
-        let sending = async move { kafka.send("cold", &records).await };
-        self.cluster.run_client(MINUTE, sending).expect("partition should have a leader")
+        self.cluster.with_client("again", async move |kafka| kafka.send("cold", &records).await)
     }
 
     /// Waits until the leader's local log start offset exceeds `above`.
@@ -194,10 +192,8 @@ impl Fixture {
 
     /// Sets a topic config, or deletes it if `value` is `None`.
     pub fn change_config(&self, name: &'static str, value: Option<&'static str>) {
-        let kafka = KafkaClient::new("altering", &self.cluster.hosts());
         let topic = self.tp.0.clone();
-        let altering = async move { kafka.change_topic_config(&topic, name, value).await };
-        self.cluster.run_client(MINUTE, altering).expect("config change timed out");
+        self.cluster.with_client("altering", async move |kafka| kafka.change_topic_config(&topic, name, value).await);
     }
 
     pub fn delete_topic(&self) {
@@ -238,9 +234,7 @@ impl Fixture {
 
     /// Returns the events in each partition of the metadata topic.
     pub fn events(&self) -> Vec<Vec<RemoteLogEvent>> {
-        let kafka = KafkaClient::new("auditor", &self.cluster.hosts());
-        let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-        let logs = self.cluster.run_client(MINUTE, reading).expect("read timed out");
+        let logs = self.cluster.with_client("auditor", async move |kafka| kafka.records(TIER_METADATA_TOPIC).await);
         let event = |(_, value): (_, Vec<u8>)| decode(&value.into()).expect("metadata event should be valid").1;
         logs.into_iter().map(|log| log.into_iter().map(event).collect()).collect()
     }
@@ -428,16 +422,14 @@ fn follower_retries_denied_access_to_tiered_storage() {
 #[test]
 fn retry_of_tiered_batch_to_new_leader_is_deduplicated() {
     let mut fixture = Fixture::with_spare_broker(1);
-    let kafka = KafkaClient::new("again", &fixture.cluster.hosts());
-    let encoding = async move {
+    let records = fixture.cluster.with_client("again", async move |kafka| {
         let (id, epoch) = kafka.producer_id().await.expect("request should succeed");
         let id = ProducerId::new(id);
         let epoch = ProducerEpoch::new(epoch);
         let builder =
             BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         producer::encode(builder, &[Bytes::from_static(b"again:0 value")])
-    };
-    let records = fixture.cluster.run_client(MINUTE, encoding).expect("request should complete");
+    });
     let retained = fixture.send(&records);
     let (leader, follower) = fixture.leader_and_follower();
     fixture.cluster.crash_broker(follower, Crash::Kill);
@@ -968,8 +960,7 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
     let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "60000")];
     let fixture = Fixture::with_replicas(1, 2, 1, &configs, &[("remote.wal.retention.ms", "2000")]);
     let busy_leader = fixture.cluster.brokers[checks::leader_of(&fixture.cluster, &fixture.tp)].id;
-    let kafka = KafkaClient::new("quiet", &fixture.cluster.hosts());
-    let writing = async move {
+    fixture.cluster.with_client("quiet", async move |kafka| {
         // Both topics must write to the same broker's WAL stream, and placement is random.
         loop {
             kafka.create_topic("quiet", 1, 1, &[("remote.storage.enable", "true"), ("remote.wal.ack", "object")]).await;
@@ -987,8 +978,7 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
             ..NewRecord::default()
         });
         kafka.send("quiet", batch.build().bytes()).await
-    };
-    fixture.cluster.run_client(MINUTE, writing).expect("all records should be acknowledged");
+    });
     fixture.cluster.world.run_for(30 * SECOND);
     let written = fixture.cluster.metric("sakia_wal_objects_total", "");
     let kept = count_sequenced_objects(&fixture.cluster);

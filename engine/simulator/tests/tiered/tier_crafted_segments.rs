@@ -304,9 +304,9 @@ fn offsets_below(offsets: &[i64], bound: i64) -> usize {
 
 /// Returns the topic ID and the current leader epoch.
 fn view(fixture: &Fixture) -> (Uuid, LeaderEpoch) {
-    let kafka = KafkaClient::new("asking", &fixture.cluster.hosts());
-    let asking = async move { kafka.partition("cold", 0).await.expect("metadata should be available") };
-    let (id, view) = fixture.cluster.run_client(MINUTE, asking).expect("request should complete");
+    let (id, view) = fixture.cluster.with_client("asking", async move |kafka| {
+        kafka.partition("cold", 0).await.expect("metadata should be available")
+    });
     (id, LeaderEpoch::new(view.leader_epoch))
 }
 
@@ -355,8 +355,7 @@ fn publish(
     let id = segment.id;
     let broker = segment.broker;
     let tier = fixture.cluster.tier.clone();
-    let kafka = KafkaClient::new("telling", &fixture.cluster.hosts());
-    let publishing = async move {
+    fixture.cluster.with_client("telling", async move |kafka| {
         objects.into_iter().for_each(|(name, bytes)| tier.overwrite(&name, bytes));
         let finished = SegmentUpdate { id, state: SegmentState::CopyFinished, copied: Some(copied), broker };
         for event in [RemoteLogEvent::SegmentAdded(segment), RemoteLogEvent::SegmentUpdated(finished)] {
@@ -373,8 +372,7 @@ fn publish(
             check_error_code(response.responses[0].partition_responses[0].error_code)
                 .expect("event should be accepted");
         }
-    };
-    fixture.cluster.run_client(MINUTE, publishing).expect("metadata write timed out");
+    });
     gap
 }
 

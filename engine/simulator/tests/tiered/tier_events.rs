@@ -29,9 +29,7 @@ const SINGLE_METADATA_REPLICA: [(&str, &str); 2] =
 
 /// Replays the metadata topic and returns the state of the only tiered partition.
 fn index(fixture: &Fixture) -> (EventPartition, SegmentCatalog) {
-    let kafka = KafkaClient::new("auditor", &fixture.cluster.hosts());
-    let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-    let events = fixture.cluster.run_client(MINUTE, reading).expect("read timed out");
+    let events = fixture.cluster.with_client("auditor", async move |kafka| kafka.records(TIER_METADATA_TOPIC).await);
     let mut index = SegmentCatalog::default();
     let mut of = None;
     for ((_, value), at) in events.into_iter().flatten().zip(0..) {
@@ -46,8 +44,7 @@ fn index(fixture: &Fixture) -> (EventPartition, SegmentCatalog) {
 fn discard_segment(fixture: &Fixture, subject: EventPartition, segment: &RemoteSegmentMetadata) {
     let broker = BrokerId::new(1);
     let change = SegmentUpdate { id: segment.id, state: SegmentState::DeleteStarted, copied: None, broker };
-    let kafka = KafkaClient::new("repairing", &fixture.cluster.hosts());
-    let publishing = async move {
+    fixture.cluster.with_client("repairing", async move |kafka| {
         kafka.refresh(&[TIER_METADATA_TOPIC]).await.expect("metadata should be available");
         let partitions = kafka.topic(TIER_METADATA_TOPIC).expect("metadata should be available").partitions;
         let number = metadata_partition_for(&subject.key, partitions.len());
@@ -59,16 +56,14 @@ fn discard_segment(fixture: &Fixture, subject: EventPartition, segment: &RemoteS
         let request = produce_request(number, &value, wall_clock_ms(), SECOND);
         let response = leader.call(&request, 9, MINUTE).await.expect("leader should respond");
         assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
-    };
-    fixture.cluster.run_client(MINUTE, publishing).expect("metadata write timed out");
+    });
 }
 
 /// Returns the base offset of the first batch that a fetch at `offset` receives. A non-empty `zone` may redirect the
 /// fetch to another replica.
 fn next_batch(fixture: &Fixture, offset: i64, zone: &str) -> i64 {
     let rack = zone.to_owned();
-    let kafka = KafkaClient::new("reading", &fixture.cluster.hosts());
-    let reading = async move {
+    fixture.cluster.with_client("reading", async move |kafka| {
         let (id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
         let mut from = view.leader.expect("partition should have a leader");
         loop {
@@ -88,8 +83,7 @@ fn next_batch(fixture: &Fixture, offset: i64, zone: &str) -> i64 {
                 return batch.header.base_offset.get();
             }
         }
-    };
-    fixture.cluster.run_client(MINUTE, reading).expect("a later batch should exist")
+    })
 }
 
 #[test]
@@ -253,8 +247,7 @@ fn gap_that_the_store_cannot_fill_is_an_error() {
     let local_start = fixture.offset(EARLIEST_LOCAL);
     let ends = catalog.readable().map(|remote| remote.metadata.next.get());
     let offset = ends.filter(|end| *end < local_start).max().expect("the oldest events should remain");
-    let kafka = KafkaClient::new("reading", &fixture.cluster.hosts());
-    let reading = async move {
+    fixture.cluster.with_client("reading", async move |kafka| {
         let (id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
         for replica in view.replicas {
             let read =
@@ -264,8 +257,7 @@ fn gap_that_the_store_cannot_fill_is_an_error() {
         }
         let found = kafka.offset("cold", 0, wall_clock_ms()).await;
         assert!(matches!(found, Err(ClientError::Code(ErrorCode::KafkaStorageError))), "{found:?}");
-    };
-    fixture.cluster.run_client(MINUTE, reading).expect("read timed out");
+    });
 }
 
 /// Returns a cluster whose leader has failed to read a segment that is missing from the store.
@@ -276,15 +268,13 @@ fn with_missing_object() -> Fixture {
     for key in fixture.cluster.tiered_objects() {
         fixture.cluster.tier.remove(&key);
     }
-    let kafka = KafkaClient::new("reading", &fixture.cluster.hosts());
-    let reading = async move {
+    fixture.cluster.with_client("reading", async move |kafka| {
         let (id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
         let leader_epoch = view.leader_epoch;
         let read = || FetchParams { id, partition: 0, offset: 0, leader_epoch, bytes_max: 1, rack: "" };
         let leader = view.leader.expect("the partition should have a leader");
         while kafka.fetch(leader, read()).await.expect("request should complete").error_code == 0 {}
-    };
-    fixture.cluster.run_client(MINUTE, reading).expect("no read failed");
+    });
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(partitions_with_gaps(&fixture), 1);
     fixture
@@ -375,22 +365,18 @@ fn copying_continues_after_restart_when_oldest_events_are_deleted() {
     // Retain enough locally that a restarted follower does not need tiered storage.
     fixture.alter("local.retention.bytes", "400000");
     let partitions: Vec<TopicPartition> = (0..2).map(|partition| (TIER_METADATA_TOPIC.to_owned(), partition)).collect();
-    let kafka = KafkaClient::new("altering", &fixture.cluster.hosts());
-    let deleting = async move {
+    fixture.cluster.with_client("altering", async move |kafka| {
         kafka.alter_topic(TIER_METADATA_TOPIC, "internal.segment.bytes", "2000").await;
         kafka.alter_topic(TIER_METADATA_TOPIC, "retention.bytes", "1").await;
-    };
-    fixture.cluster.run_client(MINUTE, deleting).expect("config change timed out");
+    });
     fixture.cluster.world.run_for(20 * SECOND);
-    let kafka = KafkaClient::new("asking", &fixture.cluster.hosts());
-    let request = async move {
+    let starts = fixture.cluster.with_client("asking", async move |kafka| {
         let mut starts = Vec::new();
         for partition in 0..2 {
             starts.push(kafka.offset(TIER_METADATA_TOPIC, partition, EARLIEST).await.expect("leader should respond"));
         }
         starts
-    };
-    let starts = fixture.cluster.run_client(MINUTE, request).expect("partition should have a leader");
+    });
     assert!(starts.iter().any(|start| *start > 0), "retention should have deleted events: {starts:?}");
     for broker in 0..2 {
         fixture.cluster.crash_broker(broker, Crash::Kill);

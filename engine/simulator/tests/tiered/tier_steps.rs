@@ -124,10 +124,9 @@ fn kill_after(step: Step, seed: u64) {
 }
 
 fn close_segment(fixture: &Fixture) {
-    let kafka = KafkaClient::new("large", &fixture.cluster.hosts());
     let history = fixture.history.clone();
     let tp = fixture.tp.clone();
-    let writing = async move {
+    fixture.cluster.with_client("large", async move |kafka| {
         for offset in 0..=CLOSED_END {
             let mut value = format!("large:{offset} ").into_bytes();
             value.resize(VALUE_BYTES, b'a');
@@ -136,8 +135,7 @@ fn close_segment(fixture: &Fixture) {
             assert_eq!(kafka.send(&tp.0, &records).await, offset, "there should be no other producer");
             history.on_ack(&tp, offset, &values, Acks::All);
         }
-    };
-    fixture.cluster.run_client(MINUTE, writing).expect("partition should have a leader");
+    });
 }
 
 /// Closes a segment and runs until the leader has completed `step`, but before the next step has any effect.

@@ -15,9 +15,9 @@ use sakia_remote::profile::StoreProfile;
 
 use crate::checkers::checks;
 use crate::checkers::history::TopicPartition;
+use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
-use crate::harness::{MINUTE, SECOND};
 use crate::workloads::producer;
 
 const TOPIC: &str = "load";
@@ -44,11 +44,10 @@ fn spec(brokers: usize, configs: &[(&'static str, &str)]) -> ClusterSpec {
 impl Fixture {
     fn new(cluster: Cluster, replicas: &[&[i32]], topic_configs: &'static [(&str, &str)]) -> Self {
         let partitions = i32::try_from(replicas.len()).expect("there are few partitions");
-        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let replicas = replicas.iter().map(|ids| ids.to_vec());
         let replicas: Vec<Vec<i32>> = replicas.collect();
-        let creating = async move { kafka.create_assigned_topic(TOPIC, replicas, topic_configs).await };
-        cluster.run_client(MINUTE, creating).expect("topic creation timed out");
+        cluster
+            .with_client("admin", async move |kafka| kafka.create_assigned_topic(TOPIC, replicas, topic_configs).await);
         let all: Vec<TopicPartition> = (0..partitions).map(|partition| (TOPIC.to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &all);
         cluster.world.run_for(SECOND);

@@ -33,13 +33,11 @@ fn start(shards: usize, configs: &'static [(&str, &str)]) -> Cluster {
     let timings = timings.map(|(name, value)| (name, value.to_owned()));
     let spec = ClusterSpec { brokers: 3, shards, configs: timings.into(), ..ClusterSpec::default() };
     let cluster = Cluster::started(1, &spec);
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let writing = async move {
+    cluster.with_client("admin", async move |kafka| {
         kafka.create_topic(TOPIC, 1, 3, configs).await;
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"value")]);
         kafka.send(TOPIC, &records).await;
-    };
-    cluster.run_client(MINUTE, writing).expect("the cluster is available");
+    });
     cluster
 }
 

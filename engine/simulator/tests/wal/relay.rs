@@ -62,15 +62,9 @@ fn start_with_shared_zone(seed: u64, replicas: Vec<Vec<i32>>) -> Cluster {
 
 fn create_topic(cluster: &Cluster, replicas: Vec<Vec<i32>>) {
     let partitions: Vec<_> = (0..).take(replicas.len()).map(|index| (TOPIC.to_owned(), index)).collect();
-    run(cluster, "app", async |kafka| kafka.create_assigned_topic(TOPIC, replicas, &[(RELAY, "true")]).await);
+    cluster.with_client("app", async |kafka| kafka.create_assigned_topic(TOPIC, replicas, &[(RELAY, "true")]).await);
     checks::wait_full_isr(cluster, &partitions);
     cluster.world.run_for(SECOND);
-}
-
-fn run<T: 'static>(cluster: &Cluster, client_id: &str, call: impl AsyncFnOnce(Rc<KafkaClient>) -> T + 'static) -> T {
-    let kafka = KafkaClient::new(client_id, &cluster.hosts());
-    let running = async move { call(kafka).await };
-    cluster.run_client(60 * SECOND, running).expect("the client timed out")
 }
 
 /// Returns a batch without a producer ID, whose only value starts with `number`.
@@ -114,18 +108,18 @@ async fn leaders(kafka: &KafkaClient) -> Vec<Option<i32>> {
 #[test]
 fn metadata_names_a_follower_in_the_zone_except_to_admins_and_clients_without_one() {
     let mut cluster = start(vec![vec![1, 2], vec![2, 3], vec![3, 1]], &[]);
-    let seen_by = |cluster: &Cluster, client_id| run(cluster, client_id, async |kafka| leaders(&kafka).await);
+    let seen_by = |cluster: &Cluster, client_id| cluster.with_client(client_id, async |kafka| leaders(&kafka).await);
     let true_leaders = [Some(1), Some(2), Some(3)];
     assert_eq!(seen_by(&cluster, "app,az=az1"), [Some(1), Some(2), Some(1)]);
     assert_eq!(seen_by(&cluster, "app,az=az2"), [Some(2), Some(2), Some(3)]);
     for client_id in ["app", "app,az=az9", "adminclient-1,az=az1", "streams,az=az1,-admin"] {
         assert_eq!(seen_by(&cluster, client_id), true_leaders, "{client_id}");
     }
-    run(&cluster, "app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "false").await);
+    cluster.with_client("app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "false").await);
     cluster.world.run_for(SECOND);
     assert_eq!(seen_by(&cluster, "app,az=az1"), true_leaders);
 
-    run(&cluster, "app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "true").await);
+    cluster.with_client("app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "true").await);
     cluster.crash_broker(1, Crash::Kill);
     cluster.world.run_for(3 * SECOND);
     assert_eq!(seen_by(&cluster, "app,az=az2"), [Some(1), Some(3), Some(3)]);
@@ -248,7 +242,7 @@ fn acknowledged_batches_keep_their_order_while_a_relay_restarts() {
 fn acknowledged_batches_keep_their_order_while_relays_are_turned_off_and_on() {
     check_order_during("app,az=az2", [&[2, 1, 2], &[2, 1, 2], &[1]], |cluster| {
         for value in ["false", "true"] {
-            run(cluster, "app", async move |kafka| kafka.alter_topic(TOPIC, RELAY, value).await);
+            cluster.with_client("app", async move |kafka| kafka.alter_topic(TOPIC, RELAY, value).await);
             cluster.world.run_for(SECOND);
         }
     });
@@ -260,7 +254,7 @@ fn acknowledged_batches_keep_their_order_while_the_leader_has_stale_metadata() {
     check_order_during("app,az=az2", [&[2, 1, 2], &[2, 1, 2], &[1]], |cluster| {
         cluster.world.network().delay(&cluster.brokers[0].machine, &cluster.controllers[0].machine, 150 * MS..151 * MS);
         for value in ["false", "true"] {
-            run(cluster, "app", async move |kafka| kafka.alter_topic(TOPIC, RELAY, value).await);
+            cluster.with_client("app", async move |kafka| kafka.alter_topic(TOPIC, RELAY, value).await);
             cluster.world.run_for(SECOND);
         }
     });
@@ -272,7 +266,8 @@ fn route_change_in_one_zone_fails_no_batch_of_another() {
     let mut cluster = start(vec![vec![1, 2, 3]], &[]);
     cluster.bucket.change_faults(|faults| faults.extra_latency = 50 * MS);
     let leader_epoch = |cluster: &Cluster| {
-        run(cluster, "app", async |kafka| kafka.partition(TOPIC, 0).await.expect("the topic exists").1.leader_epoch)
+        cluster
+            .with_client("app", async |kafka| kafka.partition(TOPIC, 0).await.expect("the topic exists").1.leader_epoch)
     };
     let first_epoch = leader_epoch(&cluster);
     let producers = ["app,az=az1", "app,az=az2"].map(|client_id| {
@@ -296,7 +291,7 @@ fn preferred_election_survives_a_route_change() {
     checks::wait_full_isr(&cluster, &[(TOPIC.to_owned(), 0)]);
     cluster.world.run_for(SECOND);
     cluster.world.network().delay(&cluster.brokers[1].machine, &cluster.controllers[0].machine, 100 * MS..101 * MS);
-    run(&cluster, "app", async |_| {
+    cluster.with_client("app", async |_| {
         let [elector, admin] = ["elector", "admin"].map(|name| KafkaClient::new(name, &["az3".to_owned()]));
         assert_eq!(leaders(&admin).await, [Some(2)]);
         let election = spawn(TaskPriority::Foreground, async move { elector.elect_preferred().await });
@@ -313,10 +308,10 @@ fn preferred_election_survives_a_route_change() {
 #[test]
 fn end_offset_is_available_after_the_loss_of_a_relay_leaves_too_few_replicas() {
     let mut cluster = start(vec![vec![1, 2]], &[("min.insync.replicas", "2")]);
-    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
+    cluster.with_client("app", async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
     cluster.crash_broker(1, Crash::Kill);
     let kafka = KafkaClient::new("app", &["az1".to_owned()]);
-    run(&cluster, "app", async move |_| {
+    cluster.with_client("app", async move |_| {
         leaders(&kafka).await;
         assert_eq!(produce(kafka.clone(), 1, 0, numbered(1, 9)).await.error_code, ErrorCode::RequestTimedOut.code());
         leaders(&kafka).await;
@@ -329,7 +324,7 @@ fn acknowledged_batches_keep_their_order_while_the_zone_of_their_address_changes
     check_order_during("app", [&[1, 2, 1], &[1, 2, 1], &[1]], |cluster| {
         for ranges in ["10.0.0.0/24=az2", "192.168.0.0/24=az2"] {
             let change = ConfigChange::cluster_default("client.zone.address.ranges", ranges);
-            let code = run(cluster, "app", async move |kafka| change.send(&kafka).await.ok());
+            let code = cluster.with_client("app", async move |kafka| change.send(&kafka).await.ok());
             assert_eq!(code, Some(ErrorCode::None));
             cluster.world.run_for(SECOND);
         }
@@ -340,7 +335,7 @@ fn acknowledged_batches_keep_their_order_while_the_zone_of_their_address_changes
 fn zone_with_a_relay_reaches_the_leader_in_no_other_way() {
     let cluster = start_with_shared_zone(1, vec![vec![1, 2, 3]]);
     let rejected = ErrorCode::NotLeaderOrFollower.code();
-    run(&cluster, "app,az=az2", async move |kafka| {
+    cluster.with_client("app,az=az2", async move |kafka| {
         assert_eq!(leaders(&kafka).await, [Some(2)]);
         for (broker, code) in [(1, rejected), (2, 0), (3, rejected), (4, rejected)] {
             assert_eq!(produce(kafka.clone(), broker, 0, numbered(0, 9)).await.error_code, code, "broker {broker}");
@@ -349,7 +344,7 @@ fn zone_with_a_relay_reaches_the_leader_in_no_other_way() {
         assert_eq!(produce(kafka, 1, 0, idempotent(producer, 0)).await.error_code, rejected);
     });
     for client_id in ["app", "app,az=az1", "adminclient-1,az=az2"] {
-        run(&cluster, client_id, async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
+        cluster.with_client(client_id, async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
     }
 }
 
@@ -359,7 +354,7 @@ fn batches_that_their_sequence_numbers_order_may_take_any_route() {
     let cluster = start(vec![vec![1, 2]], &[]);
     cluster.world.run_for(5 * SECOND);
     let rejected = ErrorCode::NotLeaderOrFollower.code();
-    run(&cluster, "app,az=az2", async move |kafka| {
+    cluster.with_client("app,az=az2", async move |kafka| {
         assert_eq!(leaders(&kafka).await, [Some(2)]);
         let (producer, _) = kafka.producer_id().await.expect("the broker responds");
         for (sequence, code) in [(1, rejected), (0, 0), (1, 0), (3, ErrorCode::OutOfOrderSequenceNumber.code())] {
@@ -374,7 +369,7 @@ fn batches_that_their_sequence_numbers_order_may_take_any_route() {
 fn batch_that_was_held_up_while_its_relay_lost_and_regained_the_role_is_rejected() {
     let cluster = start(vec![vec![1, 2]], &[("remote.wal.fallback.after.ms", "4000")]);
     cluster.bucket.change_faults(|faults| faults.extra_latency = SECOND / 2);
-    let code = run(&cluster, "app,az=az2", async |kafka| {
+    let code = cluster.with_client("app,az=az2", async |kafka| {
         leaders(&kafka).await;
         let held = spawn(TaskPriority::Foreground, produce(kafka.clone(), 2, 0, numbered(0, 9)));
         let admin = KafkaClient::new("admin", &["az1".to_owned()]);
@@ -391,7 +386,7 @@ fn batch_that_was_held_up_while_its_relay_lost_and_regained_the_role_is_rejected
 #[test]
 fn relay_that_cannot_reach_the_leader_is_replaced() {
     let cluster = start_with_shared_zone(1, vec![vec![1, 2, 3], vec![1, 2, 4]]);
-    let routes = || run(&cluster, "app,az=az2", async |kafka| leaders(&kafka).await);
+    let routes = || cluster.with_client("app,az=az2", async |kafka| leaders(&kafka).await);
     cluster.world.run_for(5 * SECOND);
     assert_eq!(cluster.metric("kafka_server_replicamanager_isrshrinks_total", ""), 0);
     assert_eq!(routes(), [Some(2), Some(2)]);
@@ -399,7 +394,7 @@ fn relay_that_cannot_reach_the_leader_is_replaced() {
     cluster.world.network().partition(&cluster.brokers[0].machine, &cluster.brokers[1].machine);
     cluster.world.run_for(2 * SECOND);
     assert_eq!(routes(), [Some(3), Some(1)]);
-    run(&cluster, "app,az=az2", async |kafka| {
+    cluster.with_client("app,az=az2", async |kafka| {
         for partition in [0, 1] {
             pipeline(kafka.clone(), partition, 3, 9, MS).await;
         }
@@ -423,7 +418,7 @@ fn relay_that_still_fetches_but_cannot_open_a_session_is_replaced() {
     let cluster = start_with_shared_zone(1, vec![vec![1, 2, 3]]);
     cluster.world.network().refuse_connections(&cluster.brokers[1].machine, &cluster.brokers[0].machine);
     cluster.world.run_for(3 * SECOND);
-    run(&cluster, "app,az=az2", async |kafka| {
+    cluster.with_client("app,az=az2", async |kafka| {
         assert_eq!(leaders(&kafka).await, [Some(2)]);
         let response = produce(kafka.clone(), 2, 0, numbered(0, 9)).await;
         assert_eq!(response.error_code, ErrorCode::NotLeaderOrFollower.code());
@@ -438,7 +433,7 @@ fn records_do_not_cross_zones_and_share_the_objects_of_the_relay() {
     let measure = |client_ids: [&'static str; 3]| {
         let cluster = start(vec![vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]], &[]);
         let hosts = cluster.hosts();
-        run(&cluster, "app", async move |_| {
+        cluster.with_client("app", async move |_| {
             let producers = client_ids.into_iter().flat_map(|client_id| {
                 let kafka = KafkaClient::new(client_id, &hosts);
                 [0, 1, 2]
@@ -473,7 +468,7 @@ pub fn batches_without_a_producer_id_keep_their_order_while_the_bucket_fails() {
     for (number, outage) in outages.into_iter().enumerate() {
         let cluster = start(vec![vec![1, 2]], &[]);
         let bucket = cluster.bucket.clone();
-        run(&cluster, "app,az=az2", async move |kafka| {
+        cluster.with_client("app,az=az2", async move |kafka| {
             let producer = spawn(TaskPriority::Foreground, pipeline(kafka.clone(), 0, 150, 100, 10 * MS));
             sleep(300 * MS).await;
             bucket.change_faults(outage);
@@ -484,7 +479,7 @@ pub fn batches_without_a_producer_id_keep_their_order_while_the_bucket_fails() {
         });
         assert!(cluster.metric(DIRECT_BYTES, "fallback") > 0, "outage {number}");
         let before = cluster.metric(RELAYED_BYTES, "");
-        run(&cluster, "app,az=az2", async |kafka| pipeline(kafka, 0, 100, 100, 100 * MS).await);
+        cluster.with_client("app,az=az2", async |kafka| pipeline(kafka, 0, 100, 100, 100 * MS).await);
         assert!(
             cluster.metric(RELAYED_BYTES, "") > before,
             "the relay has not returned to the bucket after outage {number}"
@@ -495,12 +490,12 @@ pub fn batches_without_a_producer_id_keep_their_order_while_the_bucket_fails() {
 #[test]
 fn relay_sends_directly_if_that_is_cheaper_or_the_bucket_would_throttle_the_producer() {
     let cluster = start(vec![vec![1, 2]], &[("remote.wal.adaptive.enable", "true")]);
-    run(&cluster, "small,az=az2", async |kafka| pipeline(kafka, 0, 100, 100, 10 * MS).await);
+    cluster.with_client("small,az=az2", async |kafka| pipeline(kafka, 0, 100, 100, 10 * MS).await);
     assert_eq!(cluster.metric(RELAYED_BYTES, ""), 0);
     assert!(cluster.metric(DIRECT_BYTES, "adaptive") > 10_000);
 
     let hosts = cluster.hosts();
-    let latency = run(&cluster, "large,az=az2", async move |kafka| {
+    let latency = cluster.with_client("large,az=az2", async move |kafka| {
         let bulk = spawn(TaskPriority::Foreground, pipeline(kafka, 0, 600, 100_000, 4 * MS));
         sleep(SECOND).await;
         let limited = KafkaClient::new("limited,az=az2", &hosts);
@@ -525,7 +520,7 @@ fn stalled_partition_delays_no_other_client_of_the_session() {
     let cluster = start(vec![vec![1, 2, 3], vec![1, 2, 4]], &configs);
     cluster.brokers[2].machine.pause();
     let hosts = ["az2".to_owned()];
-    run(&cluster, "app", async move |_| {
+    cluster.with_client("app", async move |_| {
         let mut clients = Vec::new();
         for _ in 0..4 {
             clients.push(KafkaClient::new("app,az=az2", &hosts));
@@ -555,9 +550,9 @@ async fn fetch_v10(kafka: &KafkaClient, from: i32, fetch_offset: i64) -> Partiti
 #[test]
 fn relay_serves_consumers_from_its_replica_without_asking_the_leader() {
     let cluster = start(vec![vec![1, 2]], &[]);
-    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
+    cluster.with_client("app", async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
     cluster.world.run_for(SECOND);
-    run(&cluster, "app,az=az2", async |kafka| {
+    cluster.with_client("app,az=az2", async |kafka| {
         assert_eq!(kafka.offset(TOPIC, 0, EARLIEST).await.ok(), Some(0));
         assert!(fetch_v10(&kafka, 2, 0).await.records.is_some_and(|records| !records.is_empty()));
         assert_eq!(fetch_v10(&kafka, 2, 2).await.error_code, ErrorCode::OffsetOutOfRange.code());
@@ -568,14 +563,14 @@ fn relay_serves_consumers_from_its_replica_without_asking_the_leader() {
 #[test]
 fn relay_that_cannot_read_a_record_sends_any_consumer_to_the_leader() {
     let mut cluster = start(vec![vec![1, 2]], &[]);
-    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 200, 9, 10 * MS).await);
+    cluster.with_client("app", async |kafka| pipeline(kafka, 0, 200, 9, 10 * MS).await);
     // After a clean shutdown, startup validates only the end of a log, and so misses the first batch's invalid length.
     cluster.stop_broker(1);
     cluster.brokers[1].machine.disk().corrupt(format!("{LOG_DIR}/{TOPIC}-0/{:020}.log", 0), 8, &[0xff; 4]).unwrap();
     cluster.start_broker(1);
     checks::wait_full_isr(&cluster, &[(TOPIC.to_owned(), 0)]);
     cluster.world.run_for(SECOND);
-    run(&cluster, "app,az=az2", async |kafka| {
+    cluster.with_client("app,az=az2", async |kafka| {
         let (id, view) = kafka.partition(TOPIC, 0).await.expect("the topic exists");
         let fetch = async |from| {
             let leader_epoch = view.leader_epoch;
@@ -597,7 +592,7 @@ fn idempotent(id: i64, sequence: i32) -> Bytes {
 fn relay_responds_like_the_leader() {
     let (relay, zone) = (2, "az2");
     let cluster = start(vec![vec![1, 2]], &[]);
-    run(&cluster, &format!("app,az={zone}"), async move |kafka| {
+    cluster.with_client(&format!("app,az={zone}"), async move |kafka| {
         assert_eq!(leaders(&kafka).await, [Some(relay)]);
         let (producer, _) = kafka.producer_id().await.expect("the broker responds");
         for (sequence, offset) in [(0, 0), (1, 1), (1, 1), (2, 2), (9, -1)] {
@@ -637,7 +632,7 @@ fn relay_responds_like_the_leader() {
 fn errors_do_not_name_a_leader_in_another_zone() {
     let cluster = start(vec![vec![1, 2]], &[]);
     for (client_id, hint) in [("app", 1), ("app,az=az3", -1)] {
-        let response = run(&cluster, client_id, async |kafka| {
+        let response = cluster.with_client(client_id, async |kafka| {
             leaders(&kafka).await;
             produce(kafka, 2, 0, numbered(0, 9)).await
         });
@@ -682,7 +677,7 @@ pub fn batch_does_not_overtake_one_that_failed_with_an_earlier_session() {
 #[test]
 fn returning_relay_does_not_wait_for_a_batch_that_was_retried_on_another_route() {
     let cluster = start(vec![vec![1, 2], vec![1, 2]], &[]);
-    run(&cluster, "app,az=az2", async |kafka| {
+    cluster.with_client("app,az=az2", async |kafka| {
         let (producer, _) = kafka.producer_id().await.expect("the broker responds");
         leaders(&kafka).await;
         for partition in [0, 1] {
@@ -708,9 +703,9 @@ fn returning_relay_waits_until_a_retry_on_another_route_is_committed() {
     // Each request has a new connection, and a shard knows only its own rejections.
     let mut cluster = Cluster::started(1, &ClusterSpec { brokers: 3, shards: 1, ..ClusterSpec::default() });
     create_topic(&cluster, vec![vec![1, 2, 3]]);
-    let producer = run(&cluster, "app", async |kafka| kafka.producer_id().await.expect("the broker responds").0);
+    let producer = cluster.with_client("app", async |kafka| kafka.producer_id().await.expect("the broker responds").0);
     let send = |cluster: &Cluster, to: i32, sequence, acks| {
-        run(cluster, &format!("app,az=az{to}"), async move |kafka| {
+        cluster.with_client(&format!("app,az=az{to}"), async move |kafka| {
             while kafka.refresh(&[TOPIC]).await.is_err() {}
             let id = kafka.topic(TOPIC).expect("the metadata is cached").id;
             let records = idempotent(producer, sequence);
@@ -718,10 +713,10 @@ fn returning_relay_waits_until_a_retry_on_another_route_is_committed() {
             ErrorCode::from_wire(kafka.produce(to, batch).await.expect("the broker responds").error_code)
         })
     };
-    run(&cluster, "app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "false").await);
+    cluster.with_client("app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "false").await);
     cluster.world.run_for(200 * MS);
     assert_eq!(send(&cluster, 2, 0, -1), ErrorCode::NotLeaderOrFollower);
-    run(&cluster, "app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "true").await);
+    cluster.with_client("app", async |kafka| kafka.alter_topic(TOPIC, RELAY, "true").await);
     cluster.world.run_for(200 * MS);
 
     // Nothing is committed until this broker has been fenced.
@@ -752,7 +747,7 @@ fn batches_that_a_suspended_relay_has_or_finds_are_rejected() {
     cluster.brokers[1].machine.resume();
     cluster.world.run_for(2 * SECOND);
     assert_eq!(producing.take(), Some([ErrorCode::NotLeaderOrFollower.code(); 2]));
-    run(&cluster, "app,az=az2", async |kafka| {
+    cluster.with_client("app,az=az2", async |kafka| {
         pipeline(kafka.clone(), 0, 1, 9, MS).await;
         assert_eq!(kafka.offset(TOPIC, 0, LATEST).await.ok(), Some(2));
     });
@@ -763,7 +758,7 @@ fn relay_requests_stay_within_a_small_request_size_limit() {
     let cluster = start(vec![vec![1, 2]], &[("socket.request.max.bytes", "60000")]);
     // All requests fall back at about the same time.
     cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
-    run(&cluster, "app,az=az2", async |kafka| {
+    cluster.with_client("app,az=az2", async |kafka| {
         pipeline(kafka.clone(), 0, 200, 16_000, Duration::ZERO).await;
         pipeline(kafka, 0, 3, 59_000, Duration::ZERO).await;
     });
@@ -799,7 +794,7 @@ pub fn forged_repeated_and_late_requests_append_nothing() {
     add_users_listener(&mut cluster.brokers[0]);
     cluster.start_missing();
     cluster.world.run_for(3 * SECOND);
-    run(&cluster, "admin", async |admin| {
+    cluster.with_client("admin", async |admin| {
         admin.create_assigned_topic(TOPIC, vec![vec![1, 2]], &[(RELAY, "true")]).await;
         let grant = async |user, operation, kind, name| {
             add_acls(&admin, user, &[(Permission::Allow, operation, kind, name)]).await
@@ -859,7 +854,7 @@ fn direct(session_id: i64, requests: Vec<DirectRequest>) -> RelayRequest {
 
 #[test]
 fn request_that_arrives_after_its_relay_may_have_timed_out_appends_nothing() {
-    run(&start(vec![vec![1, 2]], &[]), "app", async |kafka| {
+    start(vec![vec![1, 2]], &[]).with_client("app", async |kafka| {
         let (peer, session) = open_session().await;
         for (id, delay, is_rejected) in [(1, 3 * SECOND, false), (2, 5 * SECOND, true)] {
             sleep(delay).await;
@@ -872,7 +867,7 @@ fn request_that_arrives_after_its_relay_may_have_timed_out_appends_nothing() {
 
 #[test]
 fn sessions_share_one_bound_on_their_pending_requests() {
-    run(&start(vec![vec![1]], &SMALL_MEMORY), "app", async |_| {
+    start(vec![vec![1]], &SMALL_MEMORY).with_client("app", async |_| {
         // Each request waits for a predecessor that never arrives.
         let send_stuck_request = async || {
             let (peer, session) = open_session().await;
@@ -894,7 +889,7 @@ fn sessions_share_one_bound_on_their_pending_requests() {
 fn small_request_that_decodes_into_much_memory_delays_the_next_one() {
     let cluster = start(vec![vec![1, 2]], &SMALL_MEMORY);
     cluster.brokers[1].machine.pause();
-    run(&cluster, "app", async |_| {
+    cluster.with_client("app", async |_| {
         let (peer, session) = open_session().await;
         // The first batch waits for the follower until it times out.
         let mut batches = vec![Bytes::new(); 3000];
@@ -912,7 +907,7 @@ fn small_request_that_decodes_into_much_memory_delays_the_next_one() {
 fn waiting_request_does_not_start_after_its_relay_may_have_timed_out() {
     let cluster = start(vec![vec![1, 2]], &SMALL_MEMORY);
     cluster.brokers[1].machine.pause();
-    run(&cluster, "app", async |_| {
+    cluster.with_client("app", async |_| {
         let (peer, session) = open_session().await;
         // Each request takes all handler memory and waits three seconds for the follower. The fourth request therefore
         // gets its turn after six seconds, when its relay may have timed out.
@@ -924,14 +919,14 @@ fn waiting_request_does_not_start_after_its_relay_may_have_timed_out() {
     });
     cluster.brokers[1].machine.resume();
     cluster.world.run_for(5 * SECOND);
-    assert_eq!(run(&cluster, "app", async |kafka| kafka.offset(TOPIC, 0, LATEST).await.ok()), Some(3));
+    assert_eq!(cluster.with_client("app", async |kafka| kafka.offset(TOPIC, 0, LATEST).await.ok()), Some(3));
 }
 
 #[test]
 fn references_to_small_slices_of_large_ranges_start_a_bounded_number_of_downloads() {
     let cluster = start(vec![vec![1]], &SMALL_MEMORY);
     cluster.bucket.change_faults(|faults| faults.extra_latency = 100 * MS);
-    run(&cluster, "app", async |_| {
+    cluster.with_client("app", async |_| {
         let (peer, session_id) = open_session().await;
         let reference = |id| {
             let slices = vec![RelayedSlice { request_id: id, start: 0, length: 1, crc32c: 0 }];

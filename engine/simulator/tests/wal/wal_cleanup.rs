@@ -4,7 +4,6 @@
 use sakia_io::sim::{Crash, Random, sample_seeds};
 
 use crate::harness::MINUTE;
-use crate::harness::client::KafkaClient;
 use crate::harness::cluster::Cluster;
 use crate::harness::scenario::{self, Scenario, Simulation};
 use crate::tests::object_ack::durability::count_objects;
@@ -31,13 +30,11 @@ fn all_objects_are_deleted_after_their_topics() {
         cluster.client_machine.crash(Crash::Kill);
         cluster.client_machine.power_on();
         sequenced_objects += remaining_objects(cluster)[1];
-        let kafka = KafkaClient::new("deleting", &cluster.hosts());
-        let deleting = async move {
+        cluster.with_client("deleting", async move |kafka| {
             for topic in &scenario.topics {
                 kafka.delete_topic(&topic.name).await;
             }
-        };
-        cluster.run_client(MINUTE, deleting).expect("topic deletion timed out");
+        });
         let is_empty = (0..MINUTES_MAX).any(|_| {
             cluster.world.run_for(MINUTE);
             remaining_objects(cluster) == [0; 2]

@@ -377,9 +377,8 @@ fn adaptive_topic_is_uploaded_for_object_acks_and_for_read_replicas() {
 #[test]
 fn offset_commits_of_idle_groups_cause_no_puts_and_do_not_wait_for_the_bucket() {
     let cluster = Cluster::started(5, &ClusterSpec::default());
-    let kafka = KafkaClient::new("groups", &cluster.hosts());
     let bucket = cluster.bucket.clone();
-    let committing = async move {
+    let (puts, slowest) = cluster.with_client("groups", async move |kafka| {
         kafka.create_topic(TOPIC, 1, 2, &[]).await;
         let tp = (TOPIC.to_owned(), 0);
         let groups: Vec<String> = (0..100).map(|number| format!("group-{number}")).collect();
@@ -398,8 +397,7 @@ fn offset_commits_of_idle_groups_cause_no_puts_and_do_not_wait_for_the_bucket() 
             slowest = slowest.max(now() - sent_at);
         }
         (bucket.ledger().attempts(Verb::Put) - puts, slowest)
-    };
-    let (puts, slowest) = cluster.run_client(MINUTE, committing).expect("commits timed out");
+    });
     assert_eq!((puts, cluster.objects()), (0, Vec::new()));
     assert!(slowest < 5 * MS, "a commit took {slowest:?}");
     assert!(cluster.metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "__consumer_offsets") > 0);

@@ -114,16 +114,14 @@ fn wal_metadata_expires_with_wal_retention() {
     let writing = Workload::steady(&tp, "w0", Acks::All);
     cluster.spawn_producer(&history, writing);
     cluster.world.run_for(Duration::from_secs(10));
-    let kafka = KafkaClient::new("reader", &cluster.hosts());
-    let request = async move {
+    let starts = cluster.with_client("reader", async move |kafka| {
         kafka.refresh(&[TOPIC]).await.expect("metadata should be available");
         let mut starts = Vec::new();
         for index in 0..kafka.topic(TOPIC).expect("metadata should be available").partitions.len() {
             starts.push(kafka.offset(TOPIC, index, EARLIEST).await.expect("leader should respond"));
         }
         starts
-    };
-    let starts = cluster.run_client(MINUTE, request).expect("request should complete");
+    });
     assert!(starts.iter().any(|start| *start > 0), "retention did not advance the log start offsets: {starts:?}");
     cluster.stop_clients(&history);
 }
@@ -133,8 +131,7 @@ fn wal_metadata_expires_with_wal_retention() {
 fn clients_cannot_produce_to_wal_metadata_topic() {
     let cluster = Cluster::started(6, &ClusterSpec::default());
     create_orders_topic(&cluster, &[]);
-    let kafka = KafkaClient::new("odd", &cluster.hosts());
-    let producing = async move {
+    let code = cluster.with_client("odd", async move |kafka| {
         let (id, leader) = loop {
             if let Ok((id, view)) = kafka.partition(TOPIC, 0).await
                 && let Some(leader) = view.leader
@@ -147,8 +144,7 @@ fn clients_cannot_produce_to_wal_metadata_topic() {
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"odd")]);
         let batch = ProduceParams { topic: TOPIC, id, partition: 0, acks: 1, records: &records };
         kafka.produce(leader, batch).await.expect("request should complete").error_code
-    };
-    let code = cluster.run_client(MINUTE, producing).expect("request should complete");
+    });
     assert_eq!(ErrorCode::from_wire(code), ErrorCode::InvalidTopicException);
 }
 

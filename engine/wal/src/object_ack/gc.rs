@@ -357,7 +357,6 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use sakia_io::sim::World;
     use sakia_io::{Receiver, Sender, mailbox};
     use sakia_metrics::Registry;
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset, PartitionIndex, Uuid};
@@ -374,7 +373,7 @@ mod tests {
     use crate::combiner::{CombinerArgs, run};
     use crate::messages::{CheckpointLogStates, CombinerMessage, UploadBatch};
     use crate::metrics::RemoteWalMetrics;
-    use crate::recovery::test_support::{broker_config, object, range_at};
+    use crate::recovery::test_support::{broker_config, object, range_at, run_with_bucket};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -489,9 +488,7 @@ mod tests {
     /// Another shard may not know of a new topic yet and would report it as deleted, which would block its leader.
     #[test]
     fn only_the_owning_shard_is_asked_whether_a_partition_was_deleted() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_hours(1), async |bucket| {
             let mut harness = Harness::start(&bucket, 2).await;
             for partition in 0..4 {
                 let topic_id = Uuid::from_bytes([7; 16]);
@@ -510,30 +507,24 @@ mod tests {
                     queried.iter().all(|key| sakia_replica::placement::Placement::new(2).owner(key).index() == shard)
                 );
             }
-        };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
     fn large_closed_stream_is_deleted_promptly() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_hours(1), async |bucket| {
             let closed = ClosedStream::new(&bucket, 2500);
             let mut harness = Harness::start(&bucket, 1).await;
             harness.spawn_shard(|_| true);
             sleep(CLOSED_STREAMS_INTERVAL + BACKLOG_INTERVAL * 5).await;
             assert!(closed.numbers().is_empty());
-        };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
+        });
     }
 
     /// The object may have held the only copy of its records, so a replay must still be able to detect the loss.
     #[test]
     fn empty_object_stops_deletion() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_hours(1), async |bucket| {
             let closed = ClosedStream::new(&bucket, 5);
             bucket.overwrite(&closed.object(2), Bytes::new());
             bucket.overwrite(&closed.space.checkpoint(closed.id, 5), encode(&Default::default()));
@@ -541,15 +532,12 @@ mod tests {
             harness.spawn_shard(|_| true);
             sleep(CLOSED_STREAMS_INTERVAL * 3).await;
             assert_eq!(closed.numbers(), [2, 3, 4]);
-        };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
     fn collecting_closed_streams_does_not_delay_checkpoints() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_hours(1), async |bucket| {
             let closed = ClosedStream::new(&bucket, 1000);
             let mut harness = Harness::start(&bucket, 1).await;
             harness.begin_wal_epoch(range_at(Offset::ZERO).key).await;
@@ -565,16 +553,13 @@ mod tests {
                 checkpoints.extend(bucket.keys().into_iter().filter(|key| key.as_str().contains("/checkpoint-")));
             }
             assert!(checkpoints.len() > 2 && closed.numbers().len() == 1000, "{checkpoints:?}");
-        };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
+        });
     }
 
     /// Checkpoints bound the recovery time, because a new leader reads all objects after the last one.
     #[test]
     fn deletion_backlog_does_not_delay_checkpoints() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_hours(1), async |bucket| {
             let mut harness = Harness::start(&bucket, 1).await;
             harness.begin_wal_epoch(range_at(Offset::ZERO).key).await;
             let are_free = Rc::new(Cell::new(false));
@@ -594,7 +579,6 @@ mod tests {
                 checkpoints.extend(bucket.keys().into_iter().filter(|key| key.as_str().contains("/checkpoint-")));
             }
             assert!(checkpoints.len() > 2, "{checkpoints:?}");
-        };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
+        });
     }
 }

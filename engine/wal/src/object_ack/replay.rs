@@ -791,13 +791,11 @@ mod tests {
     use sakia_store::SimulatedBucket;
 
     use super::*;
-    use crate::recovery::test_support::connect;
+    use crate::recovery::test_support::{connect, run_with_bucket};
 
     #[test]
     fn latest_checkpoint_is_found_across_listing_pages() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
             let stream = StreamLocation::for_recovery(client, KeySpace::new("p", "i"), id);
@@ -806,15 +804,12 @@ mod tests {
                 bucket.overwrite(&stream.space.checkpoint(id, covers), encode(&Checkpoint::default()));
             }
             assert_eq!(stream.latest_checkpoint().await, Ok((2100, Checkpoint::default())));
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
     fn corrupt_checkpoint_falls_back_to_the_previous_one_or_none() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
             let stream = StreamLocation::for_recovery(client, KeySpace::new("p", "i"), id);
@@ -826,15 +821,12 @@ mod tests {
             bucket.overwrite(&stream.space.checkpoint(id, 7), corrupt.into());
             let stream = StreamLocation::for_recovery(connect(&bucket), stream.space, id);
             assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
     fn empty_object_is_neither_a_checkpoint_nor_a_seal() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
             let stream = StreamLocation::for_recovery(client.clone(), KeySpace::new("p", "i"), id);
@@ -844,8 +836,7 @@ mod tests {
             bucket.overwrite(&stream.object_key(9), Bytes::new());
             assert!(matches!(put_seal(client.clone(), stream.object_key(9)).await, Ok(Occupant::Object)));
             assert!(matches!(put_seal(client, stream.object_key(10)).await, Ok(Occupant::Seal)));
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]

@@ -286,7 +286,7 @@ mod tests {
     use sakia_store::SimulatedBucket;
 
     use super::*;
-    use crate::recovery::test_support::{connect, object};
+    use crate::recovery::test_support::{connect, object, run_with_bucket};
 
     /// Flips a bit in the next GET response only. That response is produced within 3.2 ms, and the one after it no
     /// sooner than 4.8 ms from now.
@@ -328,16 +328,13 @@ mod tests {
 
     #[test]
     fn empty_object_is_corrupt_rather_than_missing() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let (object, _) = object();
             bucket.overwrite(object.key(), Bytes::new());
             let client = connect(&bucket);
             let head = read_sequence(&client, object.key(), 0).await;
             assert!(matches!(head, Err(HeadReadError::Corrupt(_))), "{head:?}");
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
@@ -366,9 +363,7 @@ mod tests {
 
     #[test]
     fn intact_object_is_not_reported_as_corrupt_while_every_response_is() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let (object, _) = object();
             bucket.overwrite(object.key(), object.put().parts.concat().into());
             bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 1000);
@@ -381,8 +376,7 @@ mod tests {
             let located = LocatedSlice { object: location, number: 0, header: object.slices()[0].header };
             let slice = read_slice(&client, &located, deadline).await;
             assert!(matches!(slice, Err(SliceReadError::Unavailable(_))), "{slice:?}");
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]

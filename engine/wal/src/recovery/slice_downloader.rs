@@ -171,22 +171,18 @@ mod tests {
     use std::time::Duration;
 
     use sakia_io::mailbox;
-    use sakia_io::sim::World;
     use sakia_protocol::ids::Offset;
     use sakia_remote::FrozenObject;
     use sakia_remote::cost::Verb;
     use sakia_remote::key::ObjectLocation;
-    use sakia_store::SimulatedBucket;
     use sakia_store::simulated::Availability;
 
     use super::*;
-    use crate::recovery::test_support::{connect, object_at};
+    use crate::recovery::test_support::{connect, object_at, run_with_bucket};
 
     #[test]
     fn outage_fails_only_the_readers_that_need_another_object() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             bucket.change_faults(|faults| faults.availability = Availability::Denied);
             let client = connect(&bucket);
             let objects = [0, 1].map(|number| object_at(number, Offset::ZERO).0);
@@ -201,8 +197,7 @@ mod tests {
             assert!(download_window(&client, downloads).await.is_empty());
             let chunks = receivers.map(|mut receiver| receiver.try_recv().expect("a chunk was delivered"));
             assert_eq!(chunks.map(|chunk| (chunk.len(), has_failed(&chunk))), [(1, false), (2, true)]);
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     fn locate(object: &FrozenObject) -> LocatedSlice {
@@ -213,9 +208,7 @@ mod tests {
     /// The third reader takes no chunk. The second one starts later in the stream, and reaches a missing object.
     #[test]
     fn readers_share_each_get_and_do_not_wait_for_one_that_has_stalled() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(10), async |bucket| {
             let store = |(sequence, base)| {
                 let (object, _) = object_at(sequence, Offset::new(base));
                 if sequence < 1000 {
@@ -246,7 +239,6 @@ mod tests {
             let [first, second] = readers;
             assert_eq!([first.await, second.await], [(1000, false), (700, true)]);
             assert_eq!(bucket.requests("one", Verb::Get).sent, 1001);
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(10), test).expect("the test finishes in time");
+        });
     }
 }

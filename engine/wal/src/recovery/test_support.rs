@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_config::BrokerConfig;
+use sakia_io::sim::World;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
@@ -19,6 +20,13 @@ use sakia_replica::shard::bucket_state::BucketState;
 use sakia_store::SimulatedBucket;
 
 use crate::combiner::bucket::Bucket;
+
+/// Runs `test` on a simulated machine with an empty bucket, for at most `limit` of virtual time.
+pub fn run_with_bucket(limit: Duration, test: impl AsyncFnOnce(SimulatedBucket) + 'static) {
+    let world = World::new(1);
+    let running = async move { test(SimulatedBucket::new(1)).await };
+    world.block_on(&world.machine("one"), limit, running).expect("the test finishes in time");
+}
 
 /// Returns a range that contains one record at offset `base`.
 pub fn range_at(base: Offset) -> ReadyRange {

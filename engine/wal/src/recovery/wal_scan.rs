@@ -282,36 +282,29 @@ async fn find_slices(
 mod tests {
     use bytes::Bytes;
     use sakia_io::oneshot;
-    use sakia_io::sim::World;
     use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex, Uuid};
     use sakia_remote::cost::Verb;
-    use sakia_store::SimulatedBucket;
     use sakia_store::simulated::Availability;
 
     use super::*;
     use crate::recovery::reader::ATTEMPT_TIMEOUT;
-    use crate::recovery::test_support::{connect, object, object_at};
+    use crate::recovery::test_support::{connect, object, object_at, run_with_bucket};
 
     #[test]
     fn listing_tolerates_high_latency() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let (object, _) = object();
             bucket.overwrite(object.key(), Bytes::from_static(b"an object"));
             bucket.change_faults(|faults| faults.extra_latency = ATTEMPT_TIMEOUT * 2);
             let client = connect(&bucket);
             let found = list_objects(&client, &KeySpace::new("p", "i"), BrokerId::new(1)).await;
             assert_eq!(found.map(|objects| objects.len()), Ok(1));
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
     fn listing_retries_only_the_failed_page() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let space = KeySpace::new("p", "i");
             let stream = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             for sequence in 0..2500 {
@@ -324,15 +317,12 @@ mod tests {
             assert_eq!(sequences, (0..2500).collect::<Vec<u64>>());
             let lists = bucket.requests("one", Verb::List);
             assert!(lists.executed == 3 && lists.sent > 3, "{lists:?}");
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
     fn read_failure_affects_only_the_partitions_that_need_the_object() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
             let (object, _) = object();
             bucket.overwrite(object.key(), object.put().parts.concat().into());
             let client = connect(&bucket);
@@ -354,15 +344,12 @@ mod tests {
             let second = &scans[&key(2)];
             assert_eq!((first.status, first.slices.into_chain().len()), (Ok(()), 1));
             assert!(second.status.is_err(), "the second partition could not be scanned");
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
     fn second_pass_continues_for_found_partitions_without_delaying_others() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(600), async |bucket| {
             let client = connect(&bucket);
             let mut objects = Vec::new();
             for (sequence, base) in (0..400).zip(0..) {
@@ -388,7 +375,6 @@ mod tests {
             assert!(unknown.await.expect("the scan responds").is_err(), "the scan is incomplete");
             assert!(now() - started_at < FIRST_PASS_TIMEOUT + Duration::from_secs(1));
             assert_eq!(found.await.expect("the scan responds").map(|slices| slices.len()), Ok(400));
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(600), test).expect("the test finishes in time");
+        });
     }
 }

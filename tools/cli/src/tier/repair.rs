@@ -336,10 +336,7 @@ fn delete(url: &str, left: Vec<Difference>) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::PartitionIndex;
     use sakia_remote::ObjectKey;
-    use sakia_remote::tiered::{CopiedSizes, RemoteSegmentMetadata};
-    use sakia_tiered::SegmentCatalog;
 
     use super::*;
 
@@ -349,29 +346,8 @@ mod tests {
 
     /// Returns a partition with three remote segments of ten records each, and a local log that starts at offset 10.
     fn tier() -> TieredPartition {
-        let mut index = SegmentCatalog::default();
-        let mut at = Offset::ZERO;
-        for number in 0..3 {
-            let base = i64::from(number) * 10;
-            let segment = RemoteSegmentMetadata {
-                id: id(number),
-                base: Offset::new(base),
-                next: Offset::new(base + 10),
-                epochs: Vec::new(),
-                max_timestamp_ms: -1,
-                length: 9,
-                broker: BrokerId::new(1),
-            };
-            let copied = Some(CopiedSizes { length: 9, manifest_length: 9 });
-            let change =
-                SegmentUpdate { id: id(number), state: SegmentState::CopyFinished, copied, broker: BrokerId::new(1) };
-            for event in [RemoteLogEvent::SegmentAdded(segment), RemoteLogEvent::SegmentUpdated(change)] {
-                index.apply(at, &event, Duration::ZERO);
-                at = at.next();
-            }
-        }
-        let key = TopicIdPartition { topic_id: id(9), partition: PartitionIndex::new(0) };
-        TieredPartition { topic: "cold".to_owned(), key, index, start: Some(0), local_start: Some(10) }
+        let segments = crate::tier::verify::tests::tier(&[(0, 10, 0), (10, 20, 0), (20, 30, 0)]);
+        TieredPartition { start: Some(0), local_start: Some(10), ..segments }
     }
 
     fn planned(tier: &TieredPartition, broken: Option<u8>, accepts_loss: bool) -> (Vec<String>, Vec<String>) {

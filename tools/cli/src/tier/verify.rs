@@ -157,7 +157,7 @@ fn epoch_end(leader: &mut Client, tier: &TieredPartition, epoch: LeaderEpoch) ->
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::time::Duration;
 
     use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition, Uuid};
@@ -168,11 +168,11 @@ mod tests {
     use crate::tier::Routing;
 
     /// Builds a partition from finished segments, each given as base offset, end offset and leader epoch.
-    fn tier(segments: &[(i64, i64, i32)]) -> TieredPartition {
+    pub(in crate::tier) fn tier(segments: &[(i64, i64, i32)]) -> TieredPartition {
         let mut index = SegmentCatalog::default();
         let mut at = Offset::ZERO;
         let broker = BrokerId::new(1);
-        for ((base, next, epoch), number) in segments.iter().zip(1..) {
+        for ((base, next, epoch), number) in segments.iter().zip(0..) {
             let id = Uuid::from_bytes([number; 16]);
             let base = Offset::new(*base);
             let segment = RemoteSegmentMetadata {
@@ -221,7 +221,7 @@ mod tests {
         tier.local_start = Some(40);
         assert_eq!(gaps(&tier), ["cold-0: offsets 30..40 are neither in the store nor on the leader's disk"]);
         tier.local_start = Some(10);
-        let id = Uuid::from_bytes([1; 16]);
+        let id = Uuid::from_bytes([0; 16]);
         let broker = BrokerId::new(1);
         let change = SegmentUpdate { id, state: SegmentState::DeleteStarted, copied: None, broker };
         tier.index.apply(Offset::new(9), &RemoteLogEvent::SegmentUpdated(change), Duration::ZERO);
