@@ -4,7 +4,8 @@
 //! of precedence. The first synonym determines the source of the entry.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_metadata::image::Configs;
 
@@ -208,6 +209,8 @@ impl ConfigEntry {
 pub struct ConfigDescriber<'a> {
     config: &'a BrokerConfig,
     cluster_defaults: Configs,
+    /// The synonyms of the broker keys that topics and groups inherit. Finding them searches all broker keys.
+    inherited_synonyms: RefCell<BTreeMap<&'static str, Vec<ConfigSynonym>>>,
 }
 
 impl<'a> ConfigDescriber<'a> {
@@ -217,10 +220,16 @@ impl<'a> ConfigDescriber<'a> {
         // A Kafka cluster with eligible leader replicas always has this default. Sakia's log may omit it.
         let min_insync = || config.topic_defaults.min_insync_replicas.to_string();
         cluster_defaults.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert_with(min_insync);
-        Self { config, cluster_defaults }
+        Self { config, cluster_defaults, inherited_synonyms: RefCell::default() }
     }
 
-    pub fn topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
+    /// Describes the keys of a topic that `is_selected` accepts.
+    pub fn topic(
+        &self,
+        overrides: &Configs,
+        effective: &TopicConfig,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Vec<ConfigEntry> {
         let describe = |key: &'static ConfigKey| {
             let inherited = match key.effect {
                 // A flag that no broker key supplies is off by default.
@@ -232,13 +241,13 @@ impl<'a> ConfigDescriber<'a> {
             let value = overrides.get(key.name).cloned().or(inherited)?;
             Some(self.inheriting_entry(key, &value, overrides.contains_key(key.name).then_some(ConfigSource::Topic)))
         };
-        TOPIC_KEYS.iter().filter_map(describe).collect()
+        TOPIC_KEYS.iter().filter(|key| is_selected(key.name)).filter_map(describe).collect()
     }
 
     /// Describes a new topic for CreateTopics. Unlike DescribeConfigs, that response repeats the overrides as they were
     /// given, and recognizes a default that `server.properties` sets in another unit.
     pub fn new_topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
-        let mut entries = self.topic(overrides, effective);
+        let mut entries = self.topic(overrides, effective, |_| true);
         for entry in &mut entries {
             let default = find_key(TOPIC_KEYS, &entry.name).map_or("", |key| key.default);
             let is_set = |key: &&ConfigKey| self.config.properties.contains_key(key.name);
@@ -314,7 +323,9 @@ impl<'a> ConfigDescriber<'a> {
             value: Some(ValueType::of(key).normalize(value)),
             source,
         });
-        ConfigEntry::new(key, Some(value), own.into_iter().chain(self.broker_synonyms(key.default)).collect())
+        let mut inherited = self.inherited_synonyms.borrow_mut();
+        let inherited = inherited.entry(key.default).or_insert_with(|| self.broker_synonyms(key.default));
+        ConfigEntry::new(key, Some(value), own.into_iter().chain(inherited.iter().cloned()).collect())
     }
 
     /// Returns the effective value of a broker key, which is empty if it is not set and has no default.
@@ -390,7 +401,7 @@ mod tests {
         let config = read(properties).unwrap();
         let overrides = configs(overrides);
         let effective = config.topic_defaults.with_overrides(&overrides).unwrap();
-        ConfigDescriber::new(&config).topic(&overrides, &effective)
+        ConfigDescriber::new(&config).topic(&overrides, &effective, |_| true)
     }
 
     #[test]

@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn every_topic_key_can_be_set_to_its_described_value() {
         let defaults = defaults();
-        for entry in ConfigDescriber::new(&read(&[]).unwrap()).topic(&BTreeMap::new(), &defaults) {
+        for entry in ConfigDescriber::new(&read(&[]).unwrap()).topic(&BTreeMap::new(), &defaults, |_| true) {
             let configs = BTreeMap::from([(entry.name.to_string(), entry.value.expect(&entry.name))]);
             assert_eq!(defaults.with_overrides(&configs).expect(&entry.name), defaults, "{}", entry.name);
         }

@@ -95,18 +95,26 @@ pub async fn describe_each_resource(
             denied.push(build_result(body, resource, Err(error)));
             continue;
         }
+        let mut keys = BTreeSet::new();
+        for key in resource.configuration_keys.iter().flatten() {
+            maybe_yield().await;
+            keys.insert(key.as_str());
+        }
+        // An empty list selects all keys, as a null list does.
+        let is_selected = |key: &str| keys.is_empty() || keys.contains(key);
         let mut described = match resource_type {
             None => Err(invalid_request(UNKNOWN_TYPE)),
-            Some(ResourceType::Topic) if topics.insert(name) => describe_topic(repository, &describer, name),
+            Some(ResourceType::Topic) if topics.insert(name) => {
+                describe_topic(repository, &describer, name, is_selected)
+            }
             Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
                 Err(invalid_request("The request describes too many configs. Split it into several requests."))
             }
             Some(resource_type) => describe(config.node_id, repository, &describer, resource_type, name)
                 .inspect(|entries| extra_configs += entries.len()),
         };
-        // An empty list selects all keys, as a null list does.
-        if let (Ok(entries), Some(keys @ [_, ..])) = (&mut described, resource.configuration_keys.as_deref()) {
-            retain_keys(entries, keys).await;
+        if let Ok(entries) = &mut described {
+            entries.retain(|entry| is_selected(&entry.name));
         }
         accept(build_result(body, resource, described));
     }
@@ -125,7 +133,7 @@ fn describe(
     name: &str,
 ) -> Described {
     match resource_type {
-        ResourceType::Topic => describe_topic(repository, describer, name),
+        ResourceType::Topic => describe_topic(repository, describer, name, |_| true),
         ResourceType::Group if name.is_empty() => Err(invalid_request("The group name must not be empty.")),
         ResourceType::Group => Ok(describer.group(repository.group(name).as_ref())),
         ResourceType::Broker if name.is_empty() => Ok(describer.cluster()),
@@ -143,19 +151,15 @@ fn describe(
     }
 }
 
-fn describe_topic(repository: &impl ConfigRepository, describer: &ConfigDescriber<'_>, name: &str) -> Described {
+fn describe_topic(
+    repository: &impl ConfigRepository,
+    describer: &ConfigDescriber<'_>,
+    name: &str,
+    is_selected: impl Fn(&str) -> bool,
+) -> Described {
     check_topic_name(name)?;
     let (overrides, effective) = repository.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    Ok(describer.topic(&overrides, &effective))
-}
-
-async fn retain_keys(entries: &mut Vec<ConfigEntry>, keys: &[String]) {
-    let mut unselected: BTreeSet<String> = entries.iter().map(|entry| entry.name.to_string()).collect();
-    for key in keys {
-        maybe_yield().await;
-        unselected.remove(key);
-    }
-    entries.retain(|entry| !unselected.contains(&*entry.name));
+    Ok(describer.topic(&overrides, &effective, is_selected))
 }
 
 fn build_result(

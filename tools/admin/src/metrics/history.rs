@@ -4,6 +4,7 @@
 //! broker restarts nor when it removes the series of a topic.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use sakia_config::internal_topics::is_internal;
@@ -53,8 +54,10 @@ pub struct History {
     times: Vec<i64>,
     /// One value for each time.
     series: BTreeMap<SeriesName, Vec<f64>>,
-    /// The value of each of the broker's own series in its latest page.
-    latest: BTreeMap<String, f64>,
+    /// The value of each of the broker's own series in its latest page, by a hash. There are three for each topic.
+    latest: BTreeMap<u64, f64>,
+    /// The time at which the broker has started, according to its latest page.
+    start_time: Option<f64>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,11 +96,10 @@ impl History {
     /// Adds a point from a broker's page. `time_ms` must come from a monotonic clock.
     pub fn record(&mut self, time_ms: i64, page: &str) {
         let mut previous = std::mem::take(&mut self.latest);
-        if let Some(start) = samples(page).find(|sample| sample.family == START_TIME) {
-            if previous.get(START_TIME) != Some(&start.value) {
-                previous.clear();
-            }
-            self.latest.insert(START_TIME.to_owned(), start.value);
+        if let Some(start) = page.lines().filter(|line| line.starts_with(START_TIME)).flat_map(samples).next()
+            && self.start_time.replace(start.value) != Some(start.value)
+        {
+            previous.clear();
         }
         let points = self.times.len();
         self.times.push(time_ms);
@@ -106,7 +108,7 @@ impl History {
         }
         for sample in samples(page) {
             let Some(name) = SeriesName::of(&sample) else { continue };
-            let series = sample.series();
+            let series = BuildHasherDefault::<DefaultHasher>::new().hash_one((sample.family, &sample.labels));
             let earlier = previous.get(&series).filter(|earlier| **earlier <= sample.value);
             if self.series.len() < SERIES_MAX || self.series.contains_key(&name) {
                 let values = self.series.entry(name).or_insert_with(|| vec![0.0; points + 1]);
@@ -129,7 +131,7 @@ impl History {
         Self {
             times: (0..points).rev().map(|point| end_ms - point * millis(SAMPLING_INTERVAL)).collect(),
             series: series.iter().map(|(name, values)| (SeriesName::parse(name).unwrap(), values.to_vec())).collect(),
-            latest: BTreeMap::new(),
+            ..Self::default()
         }
     }
 

@@ -54,7 +54,7 @@ impl LagSample {
         let topics: Vec<_> = topics.iter().filter(|(name, _)| only.is_none_or(|only| only == name)).collect();
         let lag: Lag = topics.iter().map(|(_, lag)| *lag).collect();
         let histories = context.services().histories.lag.borrow();
-        let history = histories.get(group_id, |topic| topics.iter().any(|(name, _)| name == topic));
+        let history = histories.get(group_id, |topic| topics.binary_search_by_key(&topic, |(name, _)| name).is_ok());
         let earlier = history.and_then(|history| history.earlier_lag(now()));
         (!topics.is_empty()).then(|| Self {
             first_topics: topics.iter().take(NAMED_TOPICS_MAX).map(|(name, _)| name.clone()).collect(),
