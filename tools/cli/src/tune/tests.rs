@@ -482,7 +482,7 @@ fn text_and_json_explain_the_findings() {
     let report = Tree::new(VIRTUAL_MACHINE).run(&[]).unwrap();
     let text = report::text(&report);
     let change = format!("\n         Apply: {DEFRAG} from madvise to defer\n");
-    for part in ["\nCHANGE   huge-page-defrag: ", &change, "Fix: Pass --config", "4 ok, 2 should change, 2 cannot be"] {
+    for part in ["\nCHANGE   huge-page-defrag: ", &change, "Fix: Run `sakia", "4 ok, 2 should change, 2 cannot be"] {
         assert!(text.contains(part), "{part:?} is not in:\n{text}");
     }
     let json = serde_json::to_value(&report).unwrap();
