@@ -259,7 +259,7 @@ impl PageContext {
         &self,
         only: Option<BrokerId>,
         prefixes: &[&str],
-        accept: impl Fn(BrokerId, String),
+        accept: impl AsyncFn(BrokerId, String),
     ) {
         let name_prefixes = Some(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
         let request = DescribeMetricsRequest { name_prefixes };
@@ -267,7 +267,7 @@ impl PageContext {
         let calls = brokers.map(async |id| {
             let Some((_, response)) = self.call_or_report(id, &request).await else { return };
             match ErrorCode::from_wire(response.error_code) {
-                ErrorCode::None => accept(id, String::from_utf8_lossy(&response.page).into_owned()),
+                ErrorCode::None => accept(id, String::from_utf8_lossy(&response.page).into_owned()).await,
                 error => self.notice(Level::Warning, format!("Broker {id} did not return its metrics: {error}.")),
             }
         });
@@ -277,7 +277,7 @@ impl PageContext {
     /// Returns the pages of [`Self::for_each_page`], each with the history of its broker.
     pub(crate) async fn metrics(&self, only: Option<BrokerId>, prefixes: &[&str], history: Duration) -> ClusterMetrics {
         let pages = RefCell::new(BTreeMap::new());
-        self.for_each_page(only, prefixes, |id, page| drop(pages.borrow_mut().insert(id, page))).await;
+        self.for_each_page(only, prefixes, async |id, page| drop(pages.borrow_mut().insert(id, page))).await;
         let pages = pages.into_inner();
         let asked = self.metadata.brokers.keys().copied().filter(|id| only.is_none_or(|only| only == *id));
         let missing = asked.filter(|id| !pages.contains_key(id)).collect();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use sakia_admin::health::HEARTBEAT_FAILING;
 use sakia_admin::metrics::{History, SAMPLING_INTERVAL};
-use sakia_io::{Instant, LogRateLimiter, now, sleep, sleep_until, wall_clock_ms};
+use sakia_io::{Instant, LogRateLimiter, blocking, now, sleep, sleep_until, wall_clock_ms};
 use sakia_metrics::samples;
 use sakia_protocol::ids::BrokerId;
 use tracing::warn;
@@ -40,8 +40,16 @@ impl Histories {
         self.metrics.borrow().get(&id).filter(is_current).cloned().unwrap_or_default()
     }
 
-    fn record(&self, id: BrokerId, page: &str) {
-        Arc::make_mut(self.metrics.borrow_mut().entry(id).or_default()).record(self.now_ms(), page);
+    /// Adds a point on another thread, because the page has several lines for each topic.
+    async fn record(&self, id: BrokerId, page: String) {
+        let time_ms = self.now_ms();
+        let mut history = self.metrics.borrow().get(&id).cloned().unwrap_or_default();
+        let record = move || {
+            Arc::make_mut(&mut history).record(time_ms, &page);
+            history
+        };
+        let history = blocking(record).await;
+        self.metrics.borrow_mut().insert(id, history);
     }
 
     fn now_ms(&self) -> i64 {
@@ -58,13 +66,14 @@ pub(crate) async fn run_metrics_sampling_loop(services: Rc<Services>) {
         let mut context = PageContext::new(services.clone(), services.own_user.clone(), "");
         let has_metadata = context.use_latest_metadata() || context.load_metadata().await.is_ok();
         if has_metadata && context.can_describe_cluster() {
-            let accept = |id, page: String| {
-                services.histories.record(id, &page);
+            let accept = async |id, page: String| {
                 // A broker that cannot reach the controller still responds, but with old metadata.
-                if samples(&page).any(|sample| sample.family == HEARTBEAT_FAILING && sample.value > 0.0) {
+                let failures = page.lines().filter(|line| line.starts_with(HEARTBEAT_FAILING));
+                if failures.flat_map(samples).any(|sample| sample.value > 0.0) {
                     let broker = &context.metadata().brokers[&id];
                     services.bootstrap.demote(&(broker.host.clone(), broker.port));
                 }
+                services.histories.record(id, page).await;
             };
             context.for_each_page(None, &prefixes, accept).await;
             services.histories.metrics.borrow_mut().retain(|id, _| context.metadata().brokers.contains_key(id));

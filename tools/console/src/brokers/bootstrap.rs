@@ -7,7 +7,7 @@ use sakia_admin::topology;
 
 use super::{Address, BrokerError};
 
-/// The number of brokers that one call tries. The next call goes on with others.
+/// The number of brokers that one call tries, apart from a configured one. The next call goes on with others.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The failure of the last broker that was tried. The `Display` output is a sentence.
@@ -35,9 +35,8 @@ impl BootstrapServers {
         &self,
         operation: impl AsyncFn(&Address) -> Result<T, BrokerError>,
     ) -> Result<T, NoBroker> {
-        let addresses: Vec<Address> = self.queue.borrow().iter().take(ATTEMPTS_MAX).cloned().collect();
         let mut failure = NoBroker { address: Address::default(), error: BrokerError::NotRegistered };
-        for address in addresses {
+        for address in self.candidates() {
             match operation(&address).await {
                 Ok(value) => return Ok(value),
                 Err(error) => {
@@ -47,6 +46,16 @@ impl BootstrapServers {
             }
         }
         Err(failure)
+    }
+
+    /// Returns the addresses to try. One is configured, because all advertised ones may be outdated or unreachable.
+    fn candidates(&self) -> Vec<Address> {
+        let queue = self.queue.borrow();
+        let mut candidates: Vec<Address> = queue.iter().take(ATTEMPTS_MAX).cloned().collect();
+        if !candidates.iter().any(|address| self.configured.contains(address)) {
+            candidates.extend(queue.iter().find(|address| self.configured.contains(address)).cloned());
+        }
+        candidates
     }
 
     /// Prefers all other brokers to this one.
@@ -71,5 +80,22 @@ impl BootstrapServers {
 
     pub(crate) fn contains(&self, address: &Address) -> bool {
         self.queue.borrow().contains(address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_admin::metadata::BrokerMetadata;
+    use sakia_protocol::ids::BrokerId;
+
+    use super::*;
+
+    #[test]
+    fn configured_address_is_tried_after_a_few_advertised_ones() {
+        let servers = BootstrapServers::new(vec![("service".to_owned(), 9092)]);
+        let broker = |id| (BrokerId::new(id), BrokerMetadata { host: format!("pod-{id}"), ..Default::default() });
+        servers.update(&ClusterMetadata { brokers: (0..90).map(broker).collect(), ..Default::default() });
+        let hosts: Vec<String> = servers.candidates().into_iter().map(|(host, _)| host).collect();
+        assert_eq!(hosts, ["pod-0", "pod-1", "pod-2", "service"]);
     }
 }
