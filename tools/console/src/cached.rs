@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use sakia_io::{Instant, now};
 
-/// A value is reused for this multiple of the time that it took to read. The pages of a small cluster are therefore
-/// current, and those of a large one keep its brokers busy for at most a tenth of the time.
-const LIFETIME_FACTOR: u32 = 10;
+/// A value is reused for this long for each partition or offset in it, which is about ten times as long as it takes to
+/// read one. The pages of a small cluster are therefore current, however slow its brokers are.
+const LIFETIME_PER_ENTRY: Duration = Duration::from_micros(250);
 
 /// The latest value, and when it expires.
 pub(crate) struct Cached<T>(RefCell<Option<(Rc<T>, Instant)>>);
@@ -20,18 +20,18 @@ impl<T> Default for Cached<T> {
 }
 
 impl<T> Cached<T> {
-    /// Returns the latest value unless it has expired, and otherwise reads a new one.
+    /// Returns the latest value unless it has expired, and otherwise reads a new one with its number of entries.
     pub(crate) async fn get<E>(
         &self,
         lifetime_max: Duration,
-        read: impl Future<Output = Result<T, E>>,
+        read: impl Future<Output = Result<(T, usize), E>>,
     ) -> Result<Rc<T>, E> {
-        let started_at = now();
-        if let Some((value, _)) = self.0.borrow().as_ref().filter(|(_, expires_at)| started_at < *expires_at) {
+        if let Some((value, _)) = self.0.borrow().as_ref().filter(|(_, expires_at)| now() < *expires_at) {
             return Ok(value.clone());
         }
-        let value = Rc::new(read.await?);
-        let lifetime = ((now() - started_at) * LIFETIME_FACTOR).min(lifetime_max);
+        let (value, entries) = read.await?;
+        let value = Rc::new(value);
+        let lifetime = (LIFETIME_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).min(lifetime_max);
         self.0.replace(Some((value.clone(), now() + lifetime)));
         Ok(value)
     }

@@ -129,7 +129,11 @@ impl PageContext {
 
     pub(crate) async fn load_metadata(&mut self) -> Result<(), NoBroker> {
         let bootstrap = &self.services.bootstrap;
-        let read = bootstrap.on_any(async |address| metadata::read(self, address).await);
+        let read = bootstrap.on_any(async |address| {
+            let metadata = metadata::read(self, address).await?;
+            let partitions = metadata.partitions().count();
+            Ok((metadata, partitions))
+        });
         let metadata = self.user.metadata.get(METADATA_LIFETIME_MAX, read).await?;
         bootstrap.update(&metadata);
         self.user.clients.retain(|address| bootstrap.contains(address));

@@ -93,8 +93,9 @@ class Pod:
         volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": f"data-{self.name}"}}]
         for volume in self.spec["volumes"]:
             if "secret" in volume:
-                metadata = {"name": volume["secret"]["secretName"]}
-                data = self.release.secrets[metadata["name"]]
+                # A Secret may have the same name as a ConfigMap.
+                metadata = {"name": f"secret-{volume['secret']['secretName']}"}
+                data = self.release.secrets[volume["secret"]["secretName"]]
                 resources.append({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})
                 volume = {"name": volume["name"], "configMap": metadata}
             volumes.append(volume)
