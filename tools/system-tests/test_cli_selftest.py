@@ -63,7 +63,8 @@ def assert_cleaned_up(cluster):
         return "sakia-selftest" in json.dumps(cluster.admin("topic", "list"))
 
     wait_for("the temporary topics to be deleted", lambda: not has_temporary_topics(), 10)
-    assert [path for path in cluster.bucket_files() if "selftest-" in path or "sakia-sweep-" in path] == []
+    paths = [path.removeprefix(str(cluster.data_dir)) for path in cluster.bucket_files()]
+    assert [path for path in paths if "selftest-" in path or "sakia-sweep-" in path] == []
 
 
 def test_nothing_runs_without_confirmation(sandbox, cluster):
