@@ -571,6 +571,7 @@ def test_acls_are_copied_between_clusters_with_tls_and_sasl(sandbox):
 
     wait_for("the ACLs", lambda: names() == {"orders", "readers"}, 60)
     standby.admin("mirror", "promote", "--all", "--yes", *source)
-    records = read_records(standby.bootstrap, "orders", config=standby.client_config("alice"))
-    assert records == read_records(primary.bootstrap, "orders", config=primary.client_config("alice"))
+    group = {"group.id": "readers"}
+    records = read_records(standby.bootstrap, "orders", config=standby.client_config("alice") | group)
+    assert records == read_records(primary.bootstrap, "orders", config=primary.client_config("alice") | group)
     assert len(records) == 10

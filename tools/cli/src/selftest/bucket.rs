@@ -14,7 +14,7 @@ use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::key::{ObjectKey, normalize_prefix};
 use sakia_remote::limits::{TIER_PART_BYTES, TYPICAL_OBJECT_BYTES};
 use sakia_remote::request::{CreateOnly, Put, StoreError};
-use sakia_store::conformance::{Check, ConformanceSuite};
+use sakia_store::conformance::{Check, ConformanceError, ConformanceSuite};
 use sakia_store::open::{OpenError, open};
 use sakia_store::{ObjectStore, StoreFuture, ThreadedStore};
 use serde::Serialize;
@@ -36,7 +36,7 @@ const OBJECT_SIZES: [usize; 3] = [16 << 10, TYPICAL_OBJECT_BYTES, TIER_PART_BYTE
 const OBJECTS_MAX: u64 = 2048;
 const BYTES_MAX: u64 = 1 << 30;
 
-/// How often a request is repeated after a transient failure.
+/// How often a request or a conformance check is repeated after a transient failure.
 const RETRIES_MAX: u32 = 2;
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -174,10 +174,9 @@ impl BucketTest {
             }
             return Err(CliError::failed(format!("cannot write to the bucket: {}", explain(&error))));
         }
-        let suite = ConformanceSuite { one: &*self.store, two: second_client, prefix: &self.prefix };
         let mut result = BucketResult::default();
         for check in Check::ALL.into_iter().take_while(|_| !self.limit.is_interrupted()) {
-            let error = suite.run(check).await.err().map(|error| error.to_string());
+            let error = self.run_check(check, second_client).await.err().map(|error| error.to_string());
             result.conformance.push(CheckResult { check: check.name(), error });
         }
         let failed: Vec<_> = result.conformance.iter().filter(|one| one.error.is_some()).map(|one| one.check).collect();
@@ -189,6 +188,7 @@ impl BucketTest {
         }
         result.findings = self.store.settings().await.map_or(vec![UNREADABLE_SETTINGS], findings);
         result.retries = self.retries.get();
+        let suite = ConformanceSuite { one: &*self.store, two: second_client, prefix: &self.prefix };
         if suite.clean_up().await.is_err()
             && let Err(error) = suite.clean_up().await
         {
@@ -197,6 +197,21 @@ impl BucketTest {
                 .push(format!("failed to clean up the bucket: {error}; delete the keys under {}", self.prefix));
         }
         Ok(result)
+    }
+
+    /// Runs a check, and repeats it with new keys after a transient failure of one of its requests.
+    async fn run_check(&self, check: Check, second_client: &dyn ObjectStore) -> Result<(), ConformanceError> {
+        let mut attempt = 0;
+        loop {
+            let prefix = format!("{}{attempt}/", self.prefix);
+            match (ConformanceSuite { one: &*self.store, two: second_client, prefix: &prefix }).run(check).await {
+                Err(ConformanceError::Request { error, .. }) if is_transient(&error) && attempt < RETRIES_MAX => {
+                    attempt += 1;
+                    self.retries.set(self.retries.get() + 1);
+                }
+                outcome => return outcome,
+            }
+        }
     }
 
     async fn measure_speed(&self, scenario: &Scenario, result: &mut BucketResult) -> Result<(), StoreError> {
@@ -257,11 +272,15 @@ impl BucketTest {
     }
 }
 
+fn is_transient(error: &StoreError) -> bool {
+    matches!(error, StoreError::Transient { .. } | StoreError::Unknown { timed_out: false, .. })
+}
+
 /// Repeats a request after transient failures, and adds the repetitions to `retries`.
 async fn with_retries<T>(retries: &Cell<u32>, request: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
     for _ in 0..RETRIES_MAX {
         match request().await {
-            Err(StoreError::Transient { .. } | StoreError::Unknown { timed_out: false, .. }) => {
+            Err(error) if is_transient(&error) => {
                 retries.set(retries.get() + 1);
                 sleep(RETRY_BACKOFF).await;
             }
@@ -287,7 +306,7 @@ mod tests {
 
     #[derive(Clone, Copy, PartialEq)]
     enum Fault {
-        None,
+        FailsOnePut,
         IgnoresCreateOnly,
         IgnoresListPrefix,
         RejectsLargeObjects,
@@ -303,6 +322,9 @@ mod tests {
     impl ObjectStore for FaultyStore {
         fn put(&self, mut put: Put) -> StoreFuture<()> {
             match (self.fault, put.length() > 200_000) {
+                (Fault::FailsOnePut, _) if put.key.as_str().ends_with("/0/list/1/00100") => {
+                    return Box::pin(async { Err(StoreError::Transient { reason: "slow down".to_owned() }) });
+                }
                 (Fault::IgnoresCreateOnly, _) => put.create_only = CreateOnly::No,
                 (Fault::RejectsLargeObjects, true) => {
                     return Box::pin(async { Err(StoreError::Rejected { reason: "too large".to_owned() }) });
@@ -356,8 +378,9 @@ mod tests {
     }
 
     #[test]
-    fn conforming_bucket_is_measured_and_cleaned_up() {
-        let (result, errors, leftovers) = run(Fault::None);
+    fn conforming_bucket_is_measured_and_cleaned_up_despite_a_transient_failure() {
+        let (result, errors, leftovers) = run(Fault::FailsOnePut);
+        assert_eq!(result.retries, 1);
         assert_eq!((errors.as_str(), leftovers, result.conformance.len()), ("", 0, Check::ALL.len()));
         let sizes: Vec<_> = result.latencies.iter().map(|latency| latency.object_bytes).collect();
         assert_eq!(sizes, [16 << 10, 300_000, 512 << 10, 4 << 20]);
