@@ -12,6 +12,7 @@ pytest.register_assert_rewrite("support")
 
 from support import environment, scale, seccomp  # noqa: E402
 from support.broker import BrokerUnderTest  # noqa: E402
+from support.console import ConsoleBrowser, ConsoleClient  # noqa: E402
 from support.java_tools import KafkaTools  # noqa: E402
 from support.sandbox import Sandbox  # noqa: E402
 
@@ -117,6 +118,16 @@ def sandbox(request):
 def module_sandbox(request):
     """Owns the directory, ports and processes that the tests of one file share."""
     yield from open_sandbox(request)
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    return ConsoleClient(cluster)
+
+
+@pytest.fixture(scope="module")
+def browser(module_sandbox, cluster):
+    return ConsoleBrowser(module_sandbox, cluster)
 
 
 @pytest.fixture(scope="module")

@@ -42,11 +42,6 @@ def cluster(module_sandbox):
     return cluster
 
 
-@pytest.fixture(scope="module")
-def browser(module_sandbox, cluster):
-    return ConsoleBrowser(module_sandbox, cluster)
-
-
 def dollars(text):
     return float(text.removeprefix("$").replace(",", "").split()[0])
 

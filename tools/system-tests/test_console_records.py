@@ -12,7 +12,7 @@ from confluent_kafka import Producer
 
 from support import serializers
 from support.cluster import EmbeddedBucketCluster
-from support.console import ConsoleBrowser, ConsoleClient
+from support.console import ConsoleClient
 from support.downloads import python_with
 from support.process import MIB, ProcessMonitor
 from support.protocol import batches
@@ -78,16 +78,6 @@ def cluster(module_sandbox, registry_config):
     cluster = EmbeddedBucketCluster(module_sandbox).start_all()
     cluster.start_console(registry_config)
     return cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    return ConsoleClient(cluster)
-
-
-@pytest.fixture(scope="module")
-def browser(module_sandbox, cluster):
-    return ConsoleBrowser(module_sandbox, cluster)
 
 
 def test_records_of_confluent_serializers_are_decoded_and_searched(sandbox, ca, registry, cluster, client, browser):

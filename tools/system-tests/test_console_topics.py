@@ -11,7 +11,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from support.cluster import EmbeddedBucketCluster, s3_url
 from support.confluent import open_consumer
-from support.console import ConsoleBrowser, ConsoleClient
+from support.console import ConsoleClient
 from support.protocol import batches
 from support.protocol.samples import find_coordinator
 from support.security import SecuredCluster
@@ -108,16 +108,6 @@ def cluster(module_sandbox):
     assert producer.flush(TIMEOUT) == 0
     commit(cluster, "billing", "orders", [40, 30, 5])
     return cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    return ConsoleClient(cluster)
-
-
-@pytest.fixture(scope="module")
-def browser(module_sandbox, cluster):
-    return ConsoleBrowser(module_sandbox, cluster)
 
 
 def test_pages_show_offsets_records_and_lag(client):
