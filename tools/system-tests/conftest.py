@@ -122,11 +122,13 @@ def module_sandbox(request):
 
 @pytest.fixture(scope="module")
 def client(cluster):
+    """An HTTP client of the console of the test file's `cluster`."""
     return ConsoleClient(cluster)
 
 
 @pytest.fixture(scope="module")
 def browser(module_sandbox, cluster):
+    """A browser for the console of the test file's `cluster`."""
     return ConsoleBrowser(module_sandbox, cluster)
 
 

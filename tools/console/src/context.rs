@@ -27,6 +27,9 @@ use crate::{BrokerError, ConsoleConfig, Level, PageError, join_all, metadata};
 /// The longest time for which the metadata of a large cluster is reused.
 const METADATA_LIFETIME_MAX: Duration = Duration::from_secs(5);
 
+/// The request for a broker's configs costs about as much as describing this many partitions.
+const ENTRIES_PER_BROKER: usize = 10;
+
 /// The maximum number of a page's own notices. Further ones are dropped.
 const NOTICES_MAX: usize = 20;
 
@@ -131,8 +134,8 @@ impl PageContext {
         let bootstrap = &self.services.bootstrap;
         let read = bootstrap.on_any(async |address| {
             let metadata = metadata::read(self, address).await?;
-            let partitions = metadata.partitions().count();
-            Ok((metadata, partitions))
+            let entries = metadata.partitions().count() + metadata.brokers.len() * ENTRIES_PER_BROKER;
+            Ok((metadata, entries))
         });
         let metadata = self.user.metadata.get(METADATA_LIFETIME_MAX, read).await?;
         bootstrap.update(&metadata);

@@ -40,7 +40,7 @@ impl Histories {
         self.metrics.borrow().get(&id).filter(is_current).cloned().unwrap_or_default()
     }
 
-    /// Adds a point on another thread, because the page has several lines for each topic.
+    /// Adds a point to a copy, on another thread, because the page has several lines for each topic.
     async fn record(&self, id: BrokerId, page: String) {
         let time_ms = self.now_ms();
         let mut history = self.metrics.borrow().get(&id).cloned().unwrap_or_default();

@@ -59,7 +59,7 @@ pub(super) struct BucketResult {
     /// The latencies with one request in flight, by ascending size.
     pub(super) latencies: Vec<ObjectLatency>,
     pub(super) throughput: Option<BucketThroughput>,
-    /// The number of requests that were repeated after a transient failure. The latencies include the retries.
+    /// The number of requests and checks that were repeated after a transient failure. Latencies include retries.
     pub(super) retries: u32,
     /// The reasons why the test fails.
     #[serde(skip)]
@@ -208,6 +208,7 @@ impl BucketTest {
                 Err(ConformanceError::Request { error, .. }) if is_transient(&error) && attempt < RETRIES_MAX => {
                     attempt += 1;
                     self.retries.set(self.retries.get() + 1);
+                    sleep(RETRY_BACKOFF).await;
                 }
                 outcome => return outcome,
             }

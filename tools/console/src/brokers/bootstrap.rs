@@ -7,7 +7,7 @@ use sakia_admin::topology;
 
 use super::{Address, BrokerError};
 
-/// The number of brokers that one call tries, apart from a configured one. The next call goes on with others.
+/// The number of brokers that one call tries. The next call goes on with others.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The failure of the last broker that was tried. The `Display` output is a sentence.
@@ -48,12 +48,15 @@ impl BootstrapServers {
         Err(failure)
     }
 
-    /// Returns the addresses to try. One is configured, because all advertised ones may be outdated or unreachable.
+    /// Returns the addresses to try. They include a configured one, because the advertised ones may be unreachable.
     fn candidates(&self) -> Vec<Address> {
         let queue = self.queue.borrow();
         let mut candidates: Vec<Address> = queue.iter().take(ATTEMPTS_MAX).cloned().collect();
-        if !candidates.iter().any(|address| self.configured.contains(address)) {
-            candidates.extend(queue.iter().find(|address| self.configured.contains(address)).cloned());
+        if let Some(configured) = queue.iter().find(|address| self.configured.contains(address))
+            && !candidates.contains(configured)
+        {
+            // A login has time for only two attempts that time out.
+            candidates[1] = configured.clone();
         }
         candidates
     }
@@ -91,11 +94,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configured_address_is_tried_after_a_few_advertised_ones() {
+    fn configured_address_is_tried_after_the_first_advertised_one() {
         let servers = BootstrapServers::new(vec![("service".to_owned(), 9092)]);
         let broker = |id| (BrokerId::new(id), BrokerMetadata { host: format!("pod-{id}"), ..Default::default() });
         servers.update(&ClusterMetadata { brokers: (0..90).map(broker).collect(), ..Default::default() });
         let hosts: Vec<String> = servers.candidates().into_iter().map(|(host, _)| host).collect();
-        assert_eq!(hosts, ["pod-0", "pod-1", "pod-2", "service"]);
+        assert_eq!(hosts, ["pod-0", "service", "pod-2"]);
     }
 }

@@ -32,14 +32,14 @@ pub(crate) async fn read_all(context: &PageContext, groups: &[(BrokerId, ListedG
         let offsets = join_all(groups.chunk_by(|a, b| a.0 == b.0).map(of_coordinator)).await;
         let offsets: BTreeMap<String, CommittedOffsets> = offsets.into_iter().flatten().collect();
         let topics = || offsets.values().flat_map(|offsets| &offsets.0);
-        let offset_count = topics().map(|topic| topic.partitions.len()).sum();
+        let offset_count: usize = topics().map(|topic| topic.partitions.len()).sum();
         let lags = describe(context, topics()).await;
         let of_group = |(id, offsets): (String, CommittedOffsets)| {
             let mut topics: TopicLags = offsets.0.iter().map(|it| (it.topic.name.clone(), lags.of_topic(it))).collect();
             topics.sort_by(|a, b| a.0.cmp(&b.0));
             (id, topics)
         };
-        Ok::<_, Infallible>((offsets.into_iter().map(of_group).collect(), offset_count))
+        Ok::<_, Infallible>((offsets.into_iter().map(of_group).collect(), groups.len() + offset_count))
     };
     let Ok(lags) = context.user().lags.get(LAG_INTERVAL, read).await;
     lags
