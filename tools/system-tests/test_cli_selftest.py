@@ -77,6 +77,7 @@ def test_failed_parts_do_not_stop_the_later_ones_and_other_topics_are_untouched(
     before = cluster.partitions("orders")
     unreachable = f"s3://nowhere/p?endpoint=http://127.0.0.1:{cluster.unused_port}"
     args = arguments(sandbox, cluster, *SHORT, "--bucket", unreachable, "--fault-command", "exit 7", "--yes", "--json")
+    cluster.admin("config", "alter", "--cluster", "--set", "remote.wal.price.overrides=read.gib:0")
     result = run_binary("sakia", *args, variables=cluster.variables, timeout=300)
     assert result.returncode == EXIT_FAILURE and "3 parts failed" in result.stderr, result.stdout + result.stderr
     parts = read_parts(sandbox)
@@ -85,6 +86,7 @@ def test_failed_parts_do_not_stop_the_later_ones_and_other_topics_are_untouched(
     for name in FAULT_TESTS:
         assert parts[name]["summary"] == "the fault command ended with exit status: 7"
     assert parts["prediction"]["status"] == "passed" and "sweep" not in parts
+    assert "configured prices" in json.dumps(parts["prediction"])
     assert cluster.partitions("orders") == before
     assert_cleaned_up(cluster)
 

@@ -128,18 +128,19 @@ def test_conformance_suite_passes_over_https(sandbox, s3_store, parameters):
 @pytest.mark.parametrize(("fault", "expected"), FAULTS.values(), ids=FAULTS)
 def test_fault_fails_only_the_request_that_it_hits(sandbox, s3_store, scheme, fault, expected):
     """Hits one request of each kind, on a connection from the pool. The same clients must pass the other checks."""
-    # The suite never retries these requests, and a check ends at its first failure.
+    # A check ends at its first failure. It runs three times unless the store has rejected the request.
+    runs, listing_puts = (1, 1) if "rejected" in expected else (3, 15)
     rules = {
-        "conditional writes": Rule(fault, "DELETE", max_per_key=1),
+        "conditional writes": Rule(fault, "DELETE", max_per_key=runs),
         "concurrent conditional writes": Rule(fault, "GET", "/race/"),
         "listing": Rule(fault, "PUT", "/list/0/00000"),
-        "deletion": Rule(fault, "LIST", max_per_key=1),
+        "deletion": Rule(fault, "LIST", max_per_key=runs),
     }
     errors = selftest_through_proxy(sandbox, s3_store, scheme, rules.values())
     assert errors.keys() == rules.keys(), errors
     for check, rule in rules.items():
         assert errors[check].startswith(f"{rule.verb} failed") and expected in errors[check], errors
-        assert rule.hits == 1, check
+        assert rule.hits == (listing_puts if check == "listing" else runs), check
 
 
 def test_followers_replicate_through_the_store_and_objects_expire(sandbox, store):

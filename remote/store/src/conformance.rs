@@ -20,7 +20,7 @@ use super::{ObjectStore, StoreFuture};
 const LISTED_KEYS: usize = 1203;
 const CONCURRENT_PUTS: usize = 16;
 const RACES: usize = 10;
-const DELETE_ATTEMPTS: usize = 5;
+const BULK_ATTEMPTS: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Check {
@@ -65,7 +65,7 @@ impl Check {
 /// The reason why a check failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConformanceError {
-    /// A request that must succeed failed. The failure may be transient.
+    /// A request failed in a way that the check does not expect. The failure may be transient.
     #[error("{request} failed: {error}")]
     Request { request: &'static str, error: StoreError },
     /// The store behaved differently than brokers require.
@@ -124,7 +124,7 @@ impl ConformanceSuite<'_> {
         }
         let length = u64::from_usize(whole.len());
         for range in [0..length + 1, length - 1..length + 1, length..length + 1, length + 5..length + 9] {
-            let outcome = self.one.get(&key, range.clone()).await.map(|bytes| bytes.len());
+            let outcome = conclusive("GET", self.one.get(&key, range.clone()).await)?.map(|bytes| bytes.len());
             let is_rejected = matches!(outcome, Err(StoreError::OutOfRange { requested, length: reported })
                 if requested == range.end && reported.unwrap_or(length) == length);
             ensure(is_rejected, || format!("a GET of bytes {range:?} of {length} returned {outcome:?}"))?;
@@ -138,13 +138,10 @@ impl ConformanceSuite<'_> {
         let first = filled(1, 100);
         let second = filled(2, 200);
         self.create(self.one, "once", &first).await.map_err(failed("a create-only PUT"))?;
-        for (store, body) in [(self.two, &second), (self.one, &first)] {
-            let outcome = self.create(store, "once", body).await;
-            expect_eq("the result of a create-only PUT of an existing key", outcome, Err(StoreError::AlreadyExists))?;
-        }
+        self.expect_existing(self.two, "once", &second).await?;
+        self.expect_existing(self.one, "once", &first).await?;
         self.expect_content(self.two, "once", 0, &first).await?;
-        let overwrite = Put { key: self.key("once"), parts: vec![second.clone()], create_only: CreateOnly::No };
-        self.two.put(overwrite).await.map_err(failed("a PUT of an existing key"))?;
+        self.overwrite(self.two, "once", &second).await.map_err(failed("a PUT of an existing key"))?;
         self.expect_content(self.one, "once", 0, &second).await?;
         self.one.delete(vec![self.key("once")]).await.map_err(failed("DELETE"))?;
         self.expect_missing(self.two, "once").await?;
@@ -177,8 +174,8 @@ impl ConformanceSuite<'_> {
         // These keys sort just before and after the prefix, but do not match it.
         let neighbors = ["lis", "list-", "list0"].map(String::from);
         for names in names.chunks(CONCURRENT_PUTS).chain(neighbors.chunks(1)) {
-            let puts = names.iter().map(|name| self.create(self.one, name, &body));
-            join_all(puts).await.into_iter().try_for_each(|outcome| outcome.map_err(failed("PUT")))?;
+            let puts = names.iter().map(|name| with_retries("PUT", || self.overwrite(self.one, name, &body)));
+            join_all(puts).await.into_iter().collect::<CheckResult>()?;
         }
         let mut expected: Vec<_> = names.iter().map(|name| self.key(name)).collect();
         expected.sort_unstable();
@@ -212,8 +209,7 @@ impl ConformanceSuite<'_> {
         let before = self.one.metrics().counts();
         let body = filled(1, 10);
         self.create(self.one, "count", &body).await.map_err(failed("PUT"))?;
-        let outcome = self.create(self.one, "count", &body).await;
-        expect_eq("the result of a create-only PUT of an existing key", outcome, Err(StoreError::AlreadyExists))?;
+        self.expect_existing(self.one, "count", &body).await?;
         self.expect_content(self.one, "count", 2, &body[2..6]).await?;
         self.expect_missing(self.one, "none").await?;
         self.one.list(self.key("count").as_str(), None).await.map_err(failed("LIST"))?;
@@ -236,6 +232,15 @@ impl ConformanceSuite<'_> {
         store.put(Put { key: self.key(name), parts: vec![body.clone()], create_only: CreateOnly::Yes })
     }
 
+    fn overwrite(&self, store: &dyn ObjectStore, name: &str, body: &Bytes) -> StoreFuture<()> {
+        store.put(Put { key: self.key(name), parts: vec![body.clone()], create_only: CreateOnly::No })
+    }
+
+    async fn expect_existing(&self, store: &dyn ObjectStore, name: &str, body: &Bytes) -> CheckResult {
+        let outcome = conclusive("PUT", self.create(store, name, body).await)?;
+        expect_eq("the result of a create-only PUT of an existing key", outcome, Err(StoreError::AlreadyExists))
+    }
+
     /// Checks that the object `name` contains `expected` at the position `start`.
     async fn expect_content(&self, store: &dyn ObjectStore, name: &str, start: usize, expected: &[u8]) -> CheckResult {
         let range = u64::from_usize(start)..u64::from_usize(start + expected.len());
@@ -244,7 +249,7 @@ impl ConformanceSuite<'_> {
     }
 
     async fn expect_missing(&self, store: &dyn ObjectStore, name: &str) -> CheckResult {
-        let outcome = store.get(&self.key(name), 0..1).await;
+        let outcome = conclusive("GET", store.get(&self.key(name), 0..1).await)?;
         expect_eq(format_args!("the result of a GET of the missing key {name}"), outcome, Err(StoreError::NotFound))
     }
 
@@ -272,19 +277,31 @@ impl ConformanceSuite<'_> {
     }
 }
 
-/// Deletes `keys` with retries. Some stores need one request per key, and on a slow machine they may drop one of the
-/// many connections.
 async fn delete(store: &dyn ObjectStore, keys: &[ObjectKey]) -> CheckResult {
     for keys in keys.chunks(DELETE_KEYS_MAX) {
-        for attempt in 1..=DELETE_ATTEMPTS {
-            match store.delete(keys.to_vec()).await {
-                Ok(()) => break,
-                Err(StoreError::Unknown { .. } | StoreError::Transient { .. }) if attempt < DELETE_ATTEMPTS => {}
-                Err(error) => return Err(failed("DELETE")(error)),
-            }
-        }
+        with_retries("DELETE", || store.delete(keys.to_vec())).await?;
     }
     Ok(())
+}
+
+/// Retries a part of a bulk operation, because even a healthy store may fail one request in a thousand. A longer
+/// failure is left to the caller, which can back off.
+async fn with_retries(request: &'static str, send: impl Fn() -> StoreFuture<()>) -> CheckResult {
+    for _ in 1..BULK_ATTEMPTS {
+        match send().await {
+            Err(StoreError::Transient { .. } | StoreError::Unknown { timed_out: false, .. }) => {}
+            outcome => return outcome.map_err(failed(request)),
+        }
+    }
+    send().await.map_err(failed(request))
+}
+
+/// Returns the outcome of a request, unless it is a transient failure, which says nothing about the store's behavior.
+fn conclusive<T>(request: &'static str, outcome: Result<T, StoreError>) -> CheckResult<Result<T, StoreError>> {
+    match outcome {
+        Err(error @ (StoreError::Transient { .. } | StoreError::Unknown { .. })) => Err(failed(request)(error)),
+        outcome => Ok(outcome),
+    }
 }
 
 fn failed(request: &'static str) -> impl Fn(StoreError) -> ConformanceError {

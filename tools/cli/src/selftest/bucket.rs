@@ -59,7 +59,7 @@ pub(super) struct BucketResult {
     /// The latencies with one request in flight, by ascending size.
     pub(super) latencies: Vec<ObjectLatency>,
     pub(super) throughput: Option<BucketThroughput>,
-    /// The number of requests and checks that were repeated after a transient failure. Latencies include retries.
+    /// The number of checks and measured requests that a transient failure repeated. Latencies include retries.
     pub(super) retries: u32,
     /// The reasons why the test fails.
     #[serde(skip)]
@@ -146,8 +146,12 @@ fn explain(error: &StoreError) -> String {
     if let Some(start) = text.find("no AWS credentials found") {
         return text[start..].split(": ").next().unwrap_or_default().to_owned();
     }
-    // A rejection already says what to check.
-    if matches!(error, StoreError::Rejected { .. }) { text } else { text + "; check the URL and the credentials" }
+    // A rejection already says what to check. Otherwise the advice goes first, where redaction does not remove it.
+    if matches!(error, StoreError::Rejected { .. }) {
+        text
+    } else {
+        format!("check the credentials and the URL: {text}")
+    }
 }
 
 struct BucketTest {
@@ -199,7 +203,7 @@ impl BucketTest {
         Ok(result)
     }
 
-    /// Runs a check, and repeats it with new keys after a transient failure of one of its requests.
+    /// Runs a check, and repeats it with new keys after a transient failure, which may have left an object behind.
     async fn run_check(&self, check: Check, second_client: &dyn ObjectStore) -> Result<(), ConformanceError> {
         let mut attempt = 0;
         loop {
@@ -307,7 +311,7 @@ mod tests {
 
     #[derive(Clone, Copy, PartialEq)]
     enum Fault {
-        FailsOnePut,
+        FailsTwoRequests,
         IgnoresCreateOnly,
         IgnoresListPrefix,
         RejectsLargeObjects,
@@ -317,13 +321,16 @@ mod tests {
     struct FaultyStore {
         inner: Rc<dyn ObjectStore>,
         fault: Fault,
+        has_failed: Rc<Cell<bool>>,
         interrupt: Arc<AtomicBool>,
     }
 
     impl ObjectStore for FaultyStore {
         fn put(&self, mut put: Put) -> StoreFuture<()> {
             match (self.fault, put.length() > 200_000) {
-                (Fault::FailsOnePut, _) if put.key.as_str().ends_with("/0/list/1/00100") => {
+                (Fault::FailsTwoRequests, _)
+                    if put.key.as_str().ends_with("/00100") && !self.has_failed.replace(true) =>
+                {
                     return Box::pin(async { Err(StoreError::Transient { reason: "slow down".to_owned() }) });
                 }
                 (Fault::IgnoresCreateOnly, _) => put.create_only = CreateOnly::No,
@@ -337,6 +344,9 @@ mod tests {
         }
 
         fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
+            if self.fault == Fault::FailsTwoRequests && key.as_str().ends_with("/0/ranges/none") {
+                return Box::pin(async { Err(StoreError::Transient { reason: "slow down".to_owned() }) });
+            }
             self.inner.get(key, range)
         }
 
@@ -362,7 +372,13 @@ mod tests {
         let world = World::new(1);
         let bucket = SimulatedBucket::new(1);
         let interrupt = Arc::<AtomicBool>::default();
-        let client = |name| FaultyStore { inner: Rc::new(bucket.client(name)), fault, interrupt: interrupt.clone() };
+        let has_failed = Rc::<Cell<bool>>::default();
+        let client = |name| FaultyStore {
+            inner: Rc::new(bucket.client(name)),
+            fault,
+            has_failed: has_failed.clone(),
+            interrupt: interrupt.clone(),
+        };
         let one = client("one");
         let two = client("two");
         let limit = TimeLimit::new(Duration::from_millis(20), interrupt);
@@ -372,6 +388,7 @@ mod tests {
             bucket.overwrite(&foreign, Bytes::from_static(b"label"));
             let result = BucketTest::new("wal/", Rc::new(one), limit).run(&two, &scenario).await.unwrap();
             let errors = result.problems.join("; ");
+            assert_eq!(has_failed.get(), fault == Fault::FailsTwoRequests);
             assert_eq!(bucket.object(&foreign).as_deref(), Some(&b"label"[..]), "other objects must stay untouched");
             (result, errors, bucket.keys().len() - 1)
         };
@@ -379,9 +396,9 @@ mod tests {
     }
 
     #[test]
-    fn conforming_bucket_is_measured_and_cleaned_up_despite_a_transient_failure() {
-        let (result, errors, leftovers) = run(Fault::FailsOnePut);
-        assert_eq!(result.retries, 1);
+    fn conforming_bucket_is_measured_and_cleaned_up_despite_transient_failures() {
+        let (result, errors, leftovers) = run(Fault::FailsTwoRequests);
+        assert_eq!(result.retries, 1, "the GET repeats its check, and the listing repeats only its PUT");
         assert_eq!((errors.as_str(), leftovers, result.conformance.len()), ("", 0, Check::ALL.len()));
         let sizes: Vec<_> = result.latencies.iter().map(|latency| latency.object_bytes).collect();
         assert_eq!(sizes, [16 << 10, 300_000, 512 << 10, 4 << 20]);

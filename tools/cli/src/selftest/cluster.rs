@@ -13,9 +13,24 @@ use super::report::{Outcome, Status};
 use crate::cluster::health;
 use crate::cluster::survey::Survey;
 use crate::error::CliError;
+use crate::properties::Properties;
 
 /// The time after which a node counts as unresponsive.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The keys that the prediction depends on.
+const PREDICTION_KEYS: [&str; 10] = [
+    "default.replication.factor",
+    "remote.wal.fallback.after.ms",
+    "remote.wal.log.manager.combiner.task.interval.ms",
+    "remote.wal.log.manager.combiner.task.upload.bytes",
+    "remote.wal.log.manager.combiner.thread.pool.size",
+    "remote.wal.monthly.budget.usd",
+    "remote.wal.price.list",
+    "remote.wal.price.overrides",
+    "remote.wal.put.rate.max",
+    "remote.wal.retention.ms",
+];
 
 pub(super) struct Cluster {
     pub(super) survey: Survey,
@@ -28,6 +43,7 @@ pub(super) struct Cluster {
     /// The URLs are `None` if they are unset, replaced by `--bucket`, or hidden because they contain credentials.
     pub(super) wal_url: Option<String>,
     pub(super) tier_url: Option<String>,
+    pub(super) prediction_settings: Properties,
 }
 
 impl Cluster {
@@ -38,7 +54,8 @@ impl Cluster {
         const TIER_URL: &str = "remote.log.storage.url";
         let mut bootstrap = args.connection.bootstrap()?.clone();
         let survey = Survey::start(&bootstrap, REQUEST_TIMEOUT)?;
-        let results = survey.on_each_broker(|id, client| client.broker_configs(id, &[WAL, WAL_URL, TIER, TIER_URL]));
+        let keys = [&[WAL, WAL_URL, TIER, TIER_URL][..], &PREDICTION_KEYS].concat();
+        let results = survey.on_each_broker(|id, client| client.broker_configs(id, &keys));
         let brokers = results.len();
         let configs = results.into_iter().map(|(_, configs)| configs).reduce(Result::or);
         let configs =
@@ -56,6 +73,10 @@ impl Cluster {
             has_tiered_storage: is_enabled(TIER),
             wal_url: url(WAL, WAL_URL),
             tier_url: url(TIER, TIER_URL),
+            prediction_settings: configs
+                .into_iter()
+                .filter(|(key, _)| PREDICTION_KEYS.contains(&key.as_str()))
+                .collect(),
         })
     }
 

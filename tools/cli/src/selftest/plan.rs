@@ -12,9 +12,9 @@ use super::prediction::Scenario;
 use super::{SelftestArgs, bucket};
 use crate::error::CliError;
 use crate::host;
-use crate::properties::{self, Properties};
+use crate::properties;
 
-/// The required keys of a broker. They stand in for a config file, so that all other keys have their defaults.
+/// The required keys of a broker. Without a config file, other keys have the cluster's values or their defaults.
 const MINIMAL_CONFIG: [(&str, &str); 6] = [
     ("process.roles", "broker"),
     ("node.id", "1"),
@@ -36,16 +36,19 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(args: &SelftestArgs) -> Result<Self, CliError> {
-        let mut texts = match &args.config {
-            Some(file) => properties::read(Some(file), &[])?,
-            None => Properties::from(MINIMAL_CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()))),
+        let has_cluster = args.connection.is_given() || args.fault_test.faults;
+        let cluster = if has_cluster { Some(Cluster::inspect(args)?) } else { None };
+        let mut texts = if let Some(file) = &args.config {
+            properties::read(Some(file), &[])?
+        } else {
+            let required = MINIMAL_CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            cluster.iter().flat_map(|cluster| cluster.prediction_settings.clone()).chain(required).collect()
         };
         properties::add_overrides(&mut texts, &args.overrides)?;
         let (mut config, _) = BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?;
         let zone = config.rack.as_deref();
         let mut wal_urls = bucket_urls(args.bucket.as_deref().unwrap_or(&config.wal.url), zone)?;
         wal_urls.iter().try_for_each(|url| bucket::open_client(url, 1).map(drop))?;
-        let has_cluster = args.connection.is_given() || args.fault_test.faults;
         let has_target = !wal_urls.is_empty() || !args.peers.is_empty() || has_cluster;
         let dirs = if args.dirs.is_empty() && (args.config.is_some() || !has_target) {
             config.log_dirs.iter().map(|dir| nearest_existing(dir)).collect()
@@ -54,7 +57,6 @@ impl Plan {
         };
         dirs.iter().try_for_each(|dir| check_dir(dir))?;
 
-        let cluster = if has_cluster { Some(Cluster::inspect(args)?) } else { None };
         let mut network = cluster.as_ref().map_or(Ok(Vec::new()), Cluster::network_targets)?;
         network.extend(args.peers.iter().cloned().map(NetworkTarget::Peer));
         if let Some(urls) = cluster.as_ref().and_then(|cluster| cluster.wal_url.as_deref())
