@@ -72,6 +72,7 @@ pub use loggers::{LoggerError, Loggers};
 pub use memory::MemoryConfig;
 pub use mirror::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
 pub use reference::reference_markdown;
+pub use removed::replacement_of;
 pub use sakia_security::config::JAAS_FILE_KEY;
 pub use secrets::{RawProperties, is_sensitive};
 pub use security::is_security_key;

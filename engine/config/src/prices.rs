@@ -14,6 +14,9 @@ pub(crate) const PRICE_LISTS: &[&str] = {
     &["auto", NAMES[0], NAMES[1], NAMES[2], NAMES[3], NAMES[4]]
 };
 
+/// The highest price of an item. It is far above any real one, and keeps the counters of cost from saturating.
+pub(crate) const DOLLARS_MAX: f64 = 100.0;
+
 impl BrokerConfig {
     /// Returns the prices that the remote WAL has if `buckets` is the value of `remote.wal.storage.url`.
     ///
@@ -46,7 +49,7 @@ pub(crate) fn parse_overrides(store: PricedStore, text: &str) -> Option<Vec<(Pri
         let (name, dollars) = pair.split_once(':')?;
         let item = store.items().iter().find(|item| item.name() == name.trim())?;
         let dollars: f64 = dollars.trim().parse().ok()?;
-        (0.0..=f64::MAX).contains(&dollars).then_some((*item, dollars))
+        (0.0..=DOLLARS_MAX).contains(&dollars).then_some((*item, dollars))
     };
     text.split(',').filter(|pair| !pair.trim().is_empty()).map(parse_pair).collect()
 }
@@ -115,7 +118,7 @@ mod tests {
 
     #[test]
     fn invalid_override_is_rejected_with_the_valid_items() {
-        let amounts = ["-1", "NaN", "inf", "$5", "", "0,5"].map(|dollars| format!("read.gib:{dollars}"));
+        let amounts = ["-1", "1e308", "NaN", "inf", "$5", "", "0,5"].map(|dollars| format!("read.gib:{dollars}"));
         for value in amounts.iter().map(String::as_str).chain(["read.gib=1", "put.1000:1", "cross.zone.gib:1"]) {
             let message = read(&[("remote.log.price.overrides", value)]).unwrap_err().to_string();
             assert!(message.ends_with("`read.gib`, `storage.gib.month`"), "{message}");

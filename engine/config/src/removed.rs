@@ -65,7 +65,7 @@ const REMOVED_KEYS: &[(&str, &[&str])] = &[
 ];
 
 /// Returns what to do instead of setting a removed key, or `None` for any other name.
-pub(crate) fn replacement_of(name: &str) -> Option<&'static str> {
+pub fn replacement_of(name: &str) -> Option<&'static str> {
     REMOVED_KEYS.iter().find(|(_, names)| names.contains(&name)).map(|(replacement, _)| *replacement)
 }
 

@@ -311,7 +311,8 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
         ConfigType::Dollars => reject("must be a non-negative number"),
         ConfigType::Prices(store) if prices::parse_overrides(store, value).is_some() => valid,
         ConfigType::Prices(store) => reject(&format!(
-            "must be a list such as `puts.1000:0.005,read.gib:0`, with non-negative prices for any of {}",
+            "must be a list such as `puts.1000:0.005,read.gib:0`, with prices from 0 to {} for any of {}",
+            prices::DOLLARS_MAX,
             prices::item_names(store)
         )),
         ConfigType::IntegerOrAuto { min, max } if value == AUTO || is_within(value, min..=max) => valid,

@@ -92,7 +92,7 @@ impl DirectReplicationReason {
             Self::BrokerDisabled => {
                 "Set remote.wal.storage.url on the broker, and remove remote.log.wal.storage.system.enable=false."
             }
-            Self::TopicDisabled => "Set remote.wal.storage.enable=true on the topic.",
+            Self::TopicDisabled => "If the topic should use the bucket, set remote.wal.storage.enable=true on it.",
             Self::Adaptive => "No action is needed. To always upload, set remote.wal.adaptive.enable=false.",
             Self::LimitedProducer => {
                 "Raise the batch.size of the producer that the bill names, or set remote.wal.adaptive.priority=cost."

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use sakia_io::{Instant, now};
 
-/// A value is reused for this long for each entry, such as a partition or an offset. That is about ten times as long as
-/// it takes to read one. The pages of a small cluster are therefore current, however slow its brokers are.
+/// The lifetime of a value grows by this much with each of its entries, such as a partition or an offset. It does not
+/// depend on the duration of the read, so a small cluster's pages are current however slow its brokers are.
 const LIFETIME_PER_ENTRY: Duration = Duration::from_micros(250);
 
 /// The latest value, and when it expires.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
-use sakia_config::{BROKER_KEYS, find_key};
+use sakia_config::{BROKER_KEYS, find_key, replacement_of};
 use sakia_schemas::{RegistryConfigError, SchemaRegistryConfig};
 use sakia_security::config::{ClientAuth, ClientSecurityConfig, HttpSecurityConfig, SecurityConfigErrors};
 
@@ -24,6 +24,8 @@ const DEFAULT_ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::L
 pub enum ConsoleConfigError {
     #[error("{key} {reason}")]
     Invalid { key: String, reason: &'static str },
+    #[error("{key} no longer exists. {replacement}")]
+    Removed { key: String, replacement: &'static str },
     #[error(transparent)]
     Security(#[from] SecurityConfigErrors),
     #[error(transparent)]
@@ -79,7 +81,10 @@ impl ConsoleConfig {
         properties: &BTreeMap<String, String>,
     ) -> Result<Self, ConsoleConfigError> {
         if let Some(key) = properties.keys().find(|key| is_unknown(key)) {
-            return Err(invalid(key, "is not a setting of the console; `sakia console --help` lists them"));
+            return Err(match replacement_of(key) {
+                Some(replacement) => ConsoleConfigError::Removed { key: key.clone(), replacement },
+                None => invalid(key, "is not a setting of the console; `sakia console --help` lists them"),
+            });
         }
         let value = |key: &str| properties.get(key).map(|value| value.trim());
         let address =
@@ -151,7 +156,6 @@ pub(crate) mod tests {
         for pair in [
             "console.auth.tokn=t",
             "console.ssl.client.auht=required",
-            "http.console.records.enable=false",
             "console.records=no",
             "console.listen=80",
             "console.allowed.hosts=a:1",
@@ -159,5 +163,6 @@ pub(crate) mod tests {
             let message = read(pair).err().unwrap().to_string();
             assert!(message.starts_with(pair.split('=').next().unwrap()), "{message}");
         }
+        assert!(read("http.console.records.enable=false").err().unwrap().to_string().contains("`console.records`"));
     }
 }

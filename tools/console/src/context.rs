@@ -10,6 +10,7 @@ use std::time::Duration;
 use sakia_admin::metadata::ClusterMetadata;
 use sakia_admin::metrics::{BrokerMetrics, ClusterMetrics};
 use sakia_admin::replicas::{ReplicaRequests, Replicas};
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_network::peer::PeerConnector;
 use sakia_protocol::api::error::ErrorCode;
@@ -27,7 +28,7 @@ use crate::{BrokerError, ConsoleConfig, Level, PageError, join_all, metadata};
 /// The longest time for which the metadata of a large cluster is reused.
 const METADATA_LIFETIME_MAX: Duration = Duration::from_secs(5);
 
-/// The request for a broker's configs costs about as much as describing this many partitions.
+/// The estimated cost of reading a broker's configs, in the cache's unit of one partition.
 const ENTRIES_PER_BROKER: usize = 10;
 
 /// The maximum number of a page's own notices. Further ones are dropped.
@@ -40,6 +41,7 @@ pub(crate) struct Services {
     pub(crate) own_user: Rc<User>,
     pub(crate) histories: Histories,
     pub(crate) schemas: Option<Arc<SchemaDecoder>>,
+    pub(crate) schema_lock: Rc<Semaphore>,
 }
 
 impl Services {
@@ -49,6 +51,7 @@ impl Services {
             own_user: Rc::new(User::new(None, connector)),
             histories: Histories::new(),
             schemas: config.schema_registry.clone().map(|registry| Arc::new(SchemaDecoder::new(registry))),
+            schema_lock: Semaphore::new(1),
             config,
         }
     }

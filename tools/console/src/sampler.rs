@@ -8,9 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_admin::health::HEARTBEAT_FAILING;
-use sakia_admin::metrics::{History, SAMPLING_INTERVAL};
+use sakia_admin::metrics::{History, SAMPLING_INTERVAL, family_samples};
 use sakia_io::{Instant, LogRateLimiter, blocking, now, sleep, sleep_until, wall_clock_ms};
-use sakia_metrics::samples;
 use sakia_protocol::ids::BrokerId;
 use tracing::warn;
 
@@ -40,7 +39,7 @@ impl Histories {
         self.metrics.borrow().get(&id).filter(is_current).cloned().unwrap_or_default()
     }
 
-    /// Adds a point to a copy, on another thread, because the page has several lines for each topic.
+    /// Adds a point from a broker's metrics. They have several lines for each topic, so another thread parses them.
     async fn record(&self, id: BrokerId, page: String) {
         let time_ms = self.now_ms();
         let mut history = self.metrics.borrow().get(&id).cloned().unwrap_or_default();
@@ -68,8 +67,7 @@ pub(crate) async fn run_metrics_sampling_loop(services: Rc<Services>) {
         if has_metadata && context.can_describe_cluster() {
             let accept = async |id, page: String| {
                 // A broker that cannot reach the controller still responds, but with old metadata.
-                let failures = page.lines().filter(|line| line.starts_with(HEARTBEAT_FAILING));
-                if failures.flat_map(samples).any(|sample| sample.value > 0.0) {
+                if family_samples(&page, HEARTBEAT_FAILING).any(|sample| sample.value > 0.0) {
                     let broker = &context.metadata().brokers[&id];
                     services.bootstrap.demote(&(broker.host.clone(), broker.port));
                 }

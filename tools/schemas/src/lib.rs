@@ -120,7 +120,7 @@ impl SchemaDecoder {
                 // The data is JSON already. It is not validated against the schema.
                 serde_json::from_slice::<IgnoredAny>(data)
                     .map_err(|error| SchemaError::InvalidData(clip_cause(error)))?;
-                return Ok(DecodedPayload { format: "JSON", schema_id, json: data.to_vec() });
+                return Ok(DecodedPayload { format: "JSON", schema_id, json: compact_json(data) });
             }
         };
         let result = lock(&self.supervisor).decode(&schema, data);
@@ -129,6 +129,21 @@ impl SchemaDecoder {
         }
         Ok(DecodedPayload { format, schema_id, json: result? })
     }
+}
+
+/// Removes the white space between the tokens of valid JSON. Parsing it would reorder keys and round large numbers.
+fn compact_json(json: &[u8]) -> Vec<u8> {
+    let mut compact = Vec::with_capacity(json.len());
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    for &byte in json {
+        is_in_string ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        if is_in_string || !byte.is_ascii_whitespace() {
+            compact.push(byte);
+        }
+    }
+    compact
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -176,7 +176,8 @@ fn schemas_and_failures_are_cached_and_an_outage_applies_to_all_uncached_ids() {
     }
     let not_framed: [&[u8]; 4] = [b"\0\0\0\x01", b"\x01\0\0\0\x012", &7_u64.to_be_bytes(), b"\0\xff\0\0\0"];
     assert!(not_framed.iter().all(|bytes| registry.decoder.decode(bytes).is_none()));
-    assert_eq!(registry.decoder.decode(b"\0\0\0\0\x02[]").unwrap().unwrap().json, b"[]");
+    let spaced = [b"\0\0\0\0\x02\n", &br#"{ "a \" \\" : [1, 2] }"#[..]].concat();
+    assert_eq!(registry.decoder.decode(&spaced).unwrap().unwrap().json, br#"{"a \" \\":[1,2]}"#);
     assert_fails(registry.decoder.decode(b"\0\0\0\0\x012").unwrap(), "cannot be started");
 }
 

@@ -54,9 +54,9 @@ pub struct History {
     times: Vec<i64>,
     /// One value for each time.
     series: BTreeMap<SeriesName, Vec<f64>>,
-    /// The value of each of the broker's own series in its latest page, by a hash. There are three for each topic.
+    /// The latest value of each source series, by a hash of its name and labels. Each topic has three series.
     latest: BTreeMap<u64, f64>,
-    /// The time at which the broker has started, according to its latest page.
+    /// The start time of the broker's process. When it changes, the broker's counters have restarted from zero.
     start_time: Option<f64>,
 }
 
@@ -96,7 +96,7 @@ impl History {
     /// Adds a point from a broker's page. `time_ms` must come from a monotonic clock.
     pub fn record(&mut self, time_ms: i64, page: &str) {
         let mut previous = std::mem::take(&mut self.latest);
-        if let Some(start) = page.lines().filter(|line| line.starts_with(START_TIME)).flat_map(samples).next()
+        if let Some(start) = super::family_samples(page, START_TIME).next()
             && self.start_time.replace(start.value) != Some(start.value)
         {
             previous.clear();

@@ -51,8 +51,7 @@ pub struct BrokerMetrics {
 
 impl BrokerMetrics {
     pub fn family<'a>(&'a self, family: &'a str) -> impl Iterator<Item = Sample<'a>> {
-        let lines = self.page.lines().filter(move |line| line.starts_with(family));
-        lines.flat_map(samples).filter(move |sample| sample.family == family)
+        family_samples(&self.page, family)
     }
 
     /// Returns the sum of a family, or `None` if it has no series.
@@ -75,6 +74,12 @@ impl BrokerMetrics {
     pub fn quantile(&self, selector: &str, level: f64, window: Duration) -> Option<f64> {
         distribution(std::slice::from_ref(self), selector, window).quantile(level)
     }
+}
+
+/// Returns the samples of one family in the Prometheus text format, without parsing the other lines.
+pub fn family_samples<'a>(page: &'a str, family: &'a str) -> impl Iterator<Item = Sample<'a>> {
+    let lines = page.lines().filter(move |line| line.starts_with(family));
+    lines.flat_map(samples).filter(move |sample| sample.family == family)
 }
 
 impl ClusterMetrics {

@@ -37,7 +37,7 @@ const BOOTSTRAP_VARIABLE: &str = "SAKIA_BOOTSTRAP_SERVER";
 const DEFAULT_BOOTSTRAP_SERVERS: &str = "127.0.0.1:9092,127.0.0.1:9192";
 
 /// The client properties that the commands read. An entry that ends with a dot is a prefix.
-const CLIENT_KEYS: [&str; 12] = [
+const CLIENT_KEYS: [&str; 14] = [
     BOOTSTRAP_SERVERS,
     "client.id",
     "config.providers",
@@ -47,7 +47,9 @@ const CLIENT_KEYS: [&str; 12] = [
     Scraper::TOKEN_KEY,
     "http.ssl.",
     "sasl.",
-    "schema.registry.",
+    "schema.registry.basic.auth.user.info",
+    "schema.registry.ssl.truststore.location",
+    "schema.registry.url",
     "security.protocol",
     "ssl.",
 ];

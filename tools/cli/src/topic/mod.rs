@@ -40,7 +40,7 @@ Examples:
         #[arg(short, long)]
         replication_factor: Option<i16>,
         /// Topic config to set; may be repeated
-        #[arg(short, long = "config", value_name = "KEY=VALUE")]
+        #[arg(short, long = "config", alias = "set", value_name = "KEY=VALUE")]
         configs: Vec<String>,
         #[command(flatten)]
         connection: ConnectionArgs,

@@ -55,7 +55,7 @@ impl BootstrapServers {
         if let Some(configured) = queue.iter().find(|address| self.configured.contains(address))
             && !candidates.contains(configured)
         {
-            // A login has time for only two attempts that time out.
+            // It goes second, because only two attempts fit into a login's deadline, `auth::BROKERS_TIMEOUT`.
             candidates[1] = configured.clone();
         }
         candidates

@@ -1,6 +1,6 @@
 //! The sampled lag of all groups, and its charts.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use sakia_admin::chart::{HistoryChart, Unit};
@@ -32,8 +32,8 @@ pub(crate) struct LagHistory(BTreeMap<String, GroupHistory>);
 
 #[derive(Default)]
 pub(crate) struct GroupHistory {
-    /// The topics of the latest sample.
-    topics: Vec<String>,
+    /// The topics of the latest sample. They include those of all earlier points.
+    topics: BTreeSet<String>,
     /// The lag in all topics, oldest first.
     points: VecDeque<Point>,
 }
@@ -51,7 +51,12 @@ impl LagHistory {
             // Without one of its partitions, a group would seem to have caught up.
             let records = total.records.exact();
             let group = self.0.entry(id.clone()).or_default();
-            group.topics = topics.iter().map(|(name, _)| name.clone()).collect();
+            let names: BTreeSet<String> = topics.iter().map(|(name, _)| name.clone()).collect();
+            // Earlier points would reveal the lag in a topic whose permission is no longer checked.
+            if !group.topics.is_subset(&names) {
+                group.points.clear();
+            }
+            group.topics = names;
             group.points.push_back(Point { time, records, millis: records.and(total.millis.value) });
         }
         let points_per_group = POINTS_MAX / self.0.len().max(1);
@@ -131,6 +136,9 @@ mod tests {
         );
         assert_eq!(group.earlier_lag(at(300)), Some(560));
         assert!(history.get("0", |topic| topic == "b").is_none());
+
+        history.record(at(301), &[("0".to_owned(), vec![("b".to_owned(), Lag::default())])].into());
+        assert_eq!(history.get("0", |topic| topic == "b").unwrap().points.len(), 1, "the lag in `a` is forgotten");
     }
 
     #[test]

@@ -133,7 +133,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         limit,
         display,
         search: search.map(|text| Search::new(text, blocking_clock())),
-        decoder: context.services().schemas.clone().map(|it| Arc::new(PageDecoder::new(it, blocking_clock()))),
+        decoder: context.services().schemas.clone().map(|it| Arc::new(PageDecoder::new(it))),
         partitions: with_records.clamp(1, PARTITIONS_MAX),
         deadline: now() + READ_TIME,
     };

@@ -85,6 +85,7 @@ impl RecordContent {
 }
 
 /// The records to take from a response.
+#[derive(Clone)]
 pub(crate) struct Selection {
     pub(crate) partition: i32,
     pub(crate) offsets: Range<i64>,

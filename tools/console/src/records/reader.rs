@@ -121,9 +121,14 @@ impl RecordReader<'_> {
             limit,
             display: self.display,
             search: self.search.clone(),
-            decoder: self.decoder.clone(),
+            decoder: None,
         };
-        let decoded = blocking(move || decode(&batches, aborted, &selection)).await;
+        let decoded = if let Some(decoder) = self.decoder.clone() {
+            let job = move |decoder| decode(&batches, aborted, &Selection { decoder: Some(decoder), ..selection });
+            decoder.run(&self.context.services().schema_lock, job).await
+        } else {
+            blocking(move || decode(&batches, aborted, &selection)).await
+        };
         if decoded.end > fetch_offset {
             return Some(decoded);
         }

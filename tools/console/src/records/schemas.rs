@@ -1,9 +1,11 @@
 //! Limits the time that one page spends on schemas.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use sakia_io::Instant;
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{Instant, blocking, blocking_clock, timeout};
 use sakia_schemas::{DecodedPayload, SchemaDecoder, SchemaError};
 
 /// The time after which a page neither requests nor decodes any more.
@@ -18,48 +20,97 @@ pub(crate) enum DecodeError {
     PageLimit,
 }
 
-/// Decodes the keys and values of one page. It blocks.
+/// Decodes the keys and values of one page.
 pub(crate) struct PageDecoder {
     decoder: Arc<SchemaDecoder>,
     clock: fn() -> Instant,
-    usage: Mutex<Usage>,
-}
-
-#[derive(Default)]
-struct Usage {
-    time: Duration,
-    first_error: Option<DecodeError>,
+    time_left: Mutex<Duration>,
+    first_error: OnceLock<DecodeError>,
 }
 
 impl PageDecoder {
-    /// `clock` must be readable on the blocking pool.
-    pub(crate) fn new(decoder: Arc<SchemaDecoder>, clock: fn() -> Instant) -> Self {
-        Self { decoder, clock, usage: Mutex::default() }
+    pub(crate) fn new(decoder: Arc<SchemaDecoder>) -> Self {
+        Self { decoder, clock: blocking_clock(), time_left: Mutex::new(PAGE_TIME_MAX), first_error: OnceLock::new() }
     }
 
-    /// Returns `None` unless `bytes` are in the wire format of the schema registry.
+    /// Runs `job` on the blocking pool. If it meets a schema ID, it runs again while it holds `lock`, so that slow
+    /// schemas occupy only one thread and do not delay other records. The wait ends when the page's time is up.
+    pub(crate) async fn run<T, F>(self: Arc<Self>, lock: &Rc<Semaphore>, job: F) -> T
+    where
+        T: Send + 'static,
+        F: FnOnce(Arc<Self>) -> T + Clone + Send + 'static,
+    {
+        let probe = Arc::new(Self { time_left: Mutex::default(), ..Self::new(self.decoder.clone()) });
+        let raw = blocking({
+            let job = job.clone();
+            let probe = probe.clone();
+            move || job(probe)
+        });
+        let raw = raw.await;
+        if probe.first_error().is_none() {
+            return raw;
+        }
+        let time_left = *self.time_left();
+        if let Ok(_permit) = timeout(time_left, lock.acquire_one()).await {
+            return blocking(move || job(self)).await;
+        }
+        self.spend(time_left);
+        self.first_error.get_or_init(|| DecodeError::PageLimit);
+        raw
+    }
+
+    /// Returns `None` unless `bytes` are in the wire format of the schema registry. It blocks.
     pub(crate) fn decode(&self, bytes: &[u8]) -> Option<Result<DecodedPayload, DecodeError>> {
         sakia_schemas::split_schema_id(bytes)?;
-        let mut usage = self.usage();
         let start = (self.clock)();
-        let result = if usage.time < PAGE_TIME_MAX {
-            self.decoder.decode(bytes)?.map_err(DecodeError::Schema)
-        } else {
+        let result = if self.time_left().is_zero() {
             Err(DecodeError::PageLimit)
+        } else {
+            self.decoder.decode(bytes)?.map_err(DecodeError::Schema)
         };
-        usage.time += (self.clock)() - start;
+        self.spend((self.clock)() - start);
         if let Err(error) = &result {
-            usage.first_error.get_or_insert_with(|| error.clone());
+            self.first_error.get_or_init(|| error.clone());
         }
         Some(result)
     }
 
-    /// Call this only after the page has been decoded, because it waits for a lookup that is in flight.
-    pub(crate) fn first_error(&self) -> Option<DecodeError> {
-        self.usage().first_error.clone()
+    pub(crate) fn first_error(&self) -> Option<&DecodeError> {
+        self.first_error.get()
     }
 
-    fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    fn spend(&self, time: Duration) {
+        let mut time_left = self.time_left();
+        *time_left = time_left.saturating_sub(time);
+    }
+
+    fn time_left(&self) -> MutexGuard<'_, Duration> {
+        self.time_left.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_io::now;
+    use sakia_io::sim::World;
+
+    use super::*;
+
+    #[test]
+    fn only_records_with_schemas_wait_for_another_page_and_only_once() {
+        let registry = crate::config::tests::read("schema.registry.url=http://localhost").unwrap().schema_registry;
+        let test = async move {
+            let page = Arc::new(PageDecoder::new(Arc::new(SchemaDecoder::new(registry.unwrap()))));
+            let lock = Semaphore::new(1);
+            let _other_page = lock.acquire_one().await;
+            for (value, seconds) in [(b"plain", 0), (b"\0\0\0\0\x01", 4), (b"\0\0\0\0\x02", 0)] {
+                let start = now();
+                let result = page.clone().run(&lock, |page| page.decode(value)).await;
+                assert_eq!((now() - start).as_secs(), seconds);
+                assert_eq!(matches!(result, Some(Err(DecodeError::PageLimit))), value != b"plain");
+            }
+        };
+        let world = World::new(1);
+        world.block_on(&world.machine("console"), 3 * PAGE_TIME_MAX, test).unwrap();
     }
 }

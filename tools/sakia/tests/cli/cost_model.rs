@@ -69,7 +69,7 @@ fn invalid_settings_and_conflicting_options_are_rejected() {
         assert!(output.status.code() == Some(2) && stderr.contains(reason), "{stderr}");
     };
     assert_rejected(&["--override", "remote.wal.price.override=1"], "`remote.wal.price.overrides`");
-    assert_rejected(&["--override", "remote.wal.price.overrides=puts.1000:cheap"], "with non-negative prices");
+    assert_rejected(&["--override", "remote.wal.price.overrides=puts.1000:cheap"], "with prices from 0 to 100");
     for url in ["https://wal.s3.amazonaws.com/p", "gcs://wal/p", "az1=s3://wal/p,az2=wal"] {
         assert_rejected(&["--override", &format!("remote.wal.storage.url={url}")], "remote.wal.storage.url");
     }
