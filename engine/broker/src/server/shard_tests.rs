@@ -516,12 +516,7 @@ fn follower_elected_during_truncation_appends_at_truncated_end() {
         let records = [leader_batch(5, 0, 0), leader_batch(5, 5, 0)].concat();
         // All ten records were committed, but the next leader was elected uncleanly and has only five.
         broker.replicate_records(&fetch_state, records.into(), 10).await;
-        let fetch_state = loop {
-            let fetch_state = next_fetch_state(&mut fetchers).await;
-            if fetch_state.fetch_offset == at(10) {
-                break fetch_state;
-            }
-        };
+        let fetch_state = wait_until_written(&mut fetchers, at(10)).await;
         assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
         disk.slow(Duration::from_millis(100));
         broker.replicate(&fetch_state, diverging_at(5)).await;

@@ -383,17 +383,15 @@ fn size_retention_deletes_oldest_segments_and_their_files() {
     });
 }
 
+fn tiered_for_five_seconds() -> LogConfig {
+    let retention = RetentionConfig { bytes: None, age: Some(Duration::from_secs(5)) };
+    LogConfig { retention, deleted_records: DeletedRecords::InTieredStorage, ..small_segments() }
+}
+
 #[test]
 fn idle_active_segment_is_rolled_and_deleted_after_upload() {
     TestMachine::new(43).run(async {
-        let retention = RetentionConfig { bytes: None, age: Some(Duration::from_secs(5)) };
-        let config = LogConfig {
-            retention,
-            deleted_records: DeletedRecords::InTieredStorage,
-            deletes_copied_only: true,
-            ..small_segments()
-        };
-        let log = open(config, closed()).await;
+        let log = open(LogConfig { deletes_copied_only: true, ..tiered_for_five_seconds() }, closed()).await;
         append(&log, &batch(3, 10, 1000)).await;
         log.apply_retention(6002, Offset::ZERO).await.unwrap();
         assert_eq!(log.segments(), 1, "the newest record has not expired");
@@ -413,9 +411,7 @@ fn idle_active_segment_is_rolled_and_deleted_after_upload() {
 #[test]
 fn uncopied_segment_expires_only_after_it_has_been_synced() {
     TestMachine::new(44).run(async {
-        let retention = RetentionConfig { bytes: None, age: Some(Duration::from_secs(5)) };
-        let config = LogConfig { retention, deleted_records: DeletedRecords::InTieredStorage, ..small_segments() };
-        let log = open(config, closed()).await;
+        let log = open(tiered_for_five_seconds(), closed()).await;
         append(&log, &batch(3, 10, 1000)).await;
         assert!(!log.expire_uncopied_segments(6003, offset(3)).await.unwrap());
         log.apply_retention(6003, Offset::ZERO).await.unwrap();
@@ -429,14 +425,7 @@ fn uncopied_segment_expires_only_after_it_has_been_synced() {
 #[test]
 fn active_segment_with_future_timestamp_is_deleted_after_upload() {
     TestMachine::new(45).run(async {
-        let retention = RetentionConfig { bytes: None, age: Some(Duration::from_secs(5)) };
-        let config = LogConfig {
-            retention,
-            deleted_records: DeletedRecords::InTieredStorage,
-            deletes_copied_only: true,
-            ..small_segments()
-        };
-        let log = open(config, closed()).await;
+        let log = open(LogConfig { deletes_copied_only: true, ..tiered_for_five_seconds() }, closed()).await;
         let now_ms = wall_clock_ms();
         log.append_as_leader(&batch(1, 10, now_ms + 3_600_000), epoch(0), now_ms).unwrap();
         wait_until_written(&log).await;

@@ -217,15 +217,7 @@ fn later_metadata_does_not_decide_between_two_logs() {
     test.start_and_assert_offline();
     accept_loss(&test.cluster, &test.tp);
     test.produce();
-    test.cluster.stop_broker(0);
-    let newer = test.volume();
-    test.cluster.brokers[0].set_log_dirs(&VOLUMES);
-    unmount(&test.cluster, &test.cluster.brokers[0], newer);
-    test.start_and_assert_offline();
-    test.cluster.stop_broker(0);
-    mount(&test.cluster, &test.cluster.brokers[0], newer);
-    test.start_and_remove_duplicate(older);
-    test.finish();
+    assert_older_log_does_not_replace_unmounted_one(test, older);
 }
 
 /// No directory tells the broker that the log which returns has been replaced, so it uses that log again. The
@@ -336,15 +328,7 @@ fn log_stays_superseded_after_the_replica_has_moved_away_and_back() {
     test.cluster.start_broker(0);
     test.cluster.world.run_for(3 * SECOND);
     test.move_to(1);
-    test.cluster.stop_broker(0);
-    let newer = test.volume();
-    test.cluster.brokers[0].set_log_dirs(&VOLUMES);
-    unmount(&test.cluster, &test.cluster.brokers[0], newer);
-    test.start_and_assert_offline();
-    test.cluster.stop_broker(0);
-    mount(&test.cluster, &test.cluster.brokers[0], newer);
-    test.start_and_remove_duplicate(older);
-    test.finish();
+    assert_older_log_does_not_replace_unmounted_one(test, older);
 }
 
 /// The volume hides the only complete copy, which the broker has written to the mount point.
@@ -521,4 +505,16 @@ fn two_voters_without_their_volumes_found_no_cluster() {
     mount(&cluster, &cluster.controllers[1], LOG_DIR);
     cluster.start_missing();
     crate::faults::quorum_changes::check(&cluster);
+}
+
+fn assert_older_log_does_not_replace_unmounted_one(mut test: Fixture, older: &str) {
+    test.cluster.stop_broker(0);
+    let newer = test.volume();
+    test.cluster.brokers[0].set_log_dirs(&VOLUMES);
+    unmount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.start_and_assert_offline();
+    test.cluster.stop_broker(0);
+    mount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.start_and_remove_duplicate(older);
+    test.finish();
 }

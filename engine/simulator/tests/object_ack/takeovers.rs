@@ -412,7 +412,7 @@ fn start_with_lost_objects() -> (Fixture, Vec<(ObjectKey, Bytes)>) {
 /// Nothing but the metadata may tell a new leader that records were deleted (R22).
 #[test]
 #[ignore = "slow"]
-pub fn objects_that_vanish_from_an_open_stream_do_not_move_the_log_start_offset() {
+fn objects_that_vanish_from_an_open_stream_do_not_move_the_log_start_offset() {
     let (mut fixture, lost) = start_with_lost_objects();
     fixture.cluster.stop_broker(leader(&fixture));
     fixture.cluster.world.run_for(10 * SECOND);

@@ -710,9 +710,8 @@ impl EpochOpener<'_> {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::{BrokerEpoch, BrokerId};
-
     use super::*;
+    use crate::recovery::test_support::wal_epoch;
 
     #[test]
     fn log_matches_wal_until_leader_epochs_diverge() {
@@ -742,17 +741,7 @@ mod tests {
 
     #[test]
     fn log_diverges_at_first_wal_epoch_it_did_not_follow() {
-        let run = |epoch, start| WalEpoch {
-            bucket: 0,
-            broker: BrokerId::new(1),
-            stream_epoch: BrokerEpoch::new(1),
-            incarnation: Uuid::ZERO,
-            first_object: 0,
-            leader_epoch: LeaderEpoch::new(epoch),
-            start: Offset::new(start),
-            end: None,
-        };
-        let wal_epochs = [run(0, 0), run(3, 10), run(5, 25)];
+        let wal_epochs = [wal_epoch(0, 0), wal_epoch(3, 10), wal_epoch(5, 25)];
         let diverges_at =
             |epoch: i32, end| divergence_offset(&wal_epochs, Some(LeaderEpoch::new(epoch)), Offset::new(end)).get();
         assert_eq!(diverges_at(0, 8), 8, "the log is only behind");

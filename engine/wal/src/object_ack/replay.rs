@@ -781,17 +781,15 @@ fn merge_epochs(epochs: BTreeMap<usize, WalEpochScanResult>, from: Offset) -> Wa
 mod tests {
     use std::time::Duration;
 
-    use sakia_io::sim::World;
     use sakia_protocol::batch::Compression;
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionIndex};
     use sakia_remote::key::SEQUENCED_BASE;
     use sakia_remote::wal::object::SliceHeader;
     use sakia_remote::wal::object_ack::stream_checkpoint::encode;
     use sakia_remote::wal::scan::LocatedSlice;
-    use sakia_store::SimulatedBucket;
 
     use super::*;
-    use crate::recovery::test_support::{connect, run_with_bucket};
+    use crate::recovery::test_support::{connect, run_with_bucket, wal_epoch};
 
     #[test]
     fn latest_checkpoint_is_found_across_listing_pages() {
@@ -841,16 +839,13 @@ mod tests {
 
     #[test]
     fn seal_is_recognized_despite_corrupt_responses() {
-        let world = World::new(1);
-        let bucket = SimulatedBucket::new(1);
-        bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 500);
-        let test = async move {
+        run_with_bucket(Duration::from_secs(60), async |bucket| {
+            bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 500);
             let client = connect(&bucket);
             for _ in 0..10 {
                 assert!(matches!(put_seal(client.clone(), ObjectKey::new("p/9")).await, Ok(Occupant::Seal)));
             }
-        };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        });
     }
 
     #[test]
@@ -872,33 +867,22 @@ mod tests {
                 raw_length: 1,
             },
         };
-        let wal_epoch = |end, slices: &[(i64, i64)]| {
+        let scanned = |end, slices: &[(i64, i64)]| {
             let end = Offset::new(end);
             let slices = slices.iter().map(slice).collect();
             WalEpochScanResult { end, slices, ..WalEpochScanResult::default() }
         };
         let merged = |first: &[(i64, i64)]| {
-            let result =
-                merge_epochs([(0, wal_epoch(40, first)), (1, wal_epoch(90, &[(40, 90)]))].into(), Offset::ZERO);
+            let result = merge_epochs([(0, scanned(40, first)), (1, scanned(90, &[(40, 90)]))].into(), Offset::ZERO);
             (result.end.get(), result.slices.len())
         };
         assert_eq!(merged(&[(0, 20), (20, 40)]), (90, 3));
         assert_eq!(merged(&[(0, 20)]), (90, 1), "the next replay starts at 20");
-        assert_eq!(merged(&[]), (90, 1), "the log holds all of the first wal_epoch");
+        assert_eq!(merged(&[]), (90, 1), "the log holds all of the first WAL epoch");
     }
 
     #[test]
     fn checkpointed_log_state_is_rejected_if_its_wal_epoch_ends_below_it() {
-        let wal_epoch = |epoch, start| WalEpoch {
-            bucket: 0,
-            broker: BrokerId::new(1),
-            stream_epoch: BrokerEpoch::new(1),
-            incarnation: Uuid::ZERO,
-            first_object: 0,
-            leader_epoch: LeaderEpoch::new(epoch),
-            start: Offset::new(start),
-            end: None,
-        };
         let wal_epochs = [wal_epoch(1, 0), wal_epoch(3, 40)];
         let is_valid_prefix = |epoch, start, end| {
             let epochs = vec![(LeaderEpoch::new(epoch), Offset::ZERO)];

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::BrokerConfig;
 use sakia_io::sim::World;
+use sakia_metadata::image::WalEpoch;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
@@ -73,6 +74,20 @@ pub fn object_at(sequence: u64, base: Offset) -> (FrozenObject, Bytes) {
     };
     let plan = packer.freeze(Duration::from_secs(1), 1).expect("the range is due");
     (FrozenObject::new(&KeySpace::new("p", "i"), identity, plan), bytes)
+}
+
+/// Returns an open WAL epoch in the first stream of broker 1.
+pub fn wal_epoch(leader_epoch: i32, start: i64) -> WalEpoch {
+    WalEpoch {
+        bucket: 0,
+        broker: BrokerId::new(1),
+        stream_epoch: BrokerEpoch::new(1),
+        incarnation: Uuid::ZERO,
+        first_object: 0,
+        leader_epoch: LeaderEpoch::new(leader_epoch),
+        start: Offset::new(start),
+        end: None,
+    }
 }
 
 pub fn broker_config() -> BrokerConfig {

@@ -1,8 +1,8 @@
 """The APIs of consumer groups (KIP-848), and the classic APIs where they meet such a group."""
 
-import struct
 import uuid
 
+from differential.areas.groups import join_request
 from differential.normalize import listing, unordered
 from differential.registry import Area
 from differential.session import has_no_errors
@@ -72,15 +72,7 @@ def joined(session, topic, **fields):
 
 
 def classic_join(group_id, topic, member_id=""):
-    subscription = struct.pack(">hih", 0, 1, len(topic.name)) + topic.name.encode() + struct.pack(">i", -1)
-    return {
-        "group_id": group_id,
-        "session_timeout_ms": TIMEOUT_MS,
-        "rebalance_timeout_ms": TIMEOUT_MS,
-        "member_id": member_id,
-        "protocol_type": "consumer",
-        "protocols": [{"name": "range", "metadata": subscription}],
-    }
+    return join_request(group_id, member_id, topics=[topic.name])
 
 
 @area.scenario(HEARTBEAT)

@@ -38,13 +38,7 @@ def crc32c(data):
 
 def varint(number):
     """Encodes a signed integer as a zigzag varint."""
-    number = number << 1 ^ number >> 63
-    out = bytearray()
-    while number > 127:
-        out.append(number & 127 | 128)
-        number >>= 7
-    out.append(number)
-    return bytes(out)
+    return uvarint(number << 1 ^ number >> 63)
 
 
 def nullable(data):

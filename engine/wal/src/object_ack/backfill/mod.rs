@@ -363,22 +363,14 @@ fn batches_within(bytes: &Bytes, offsets: Range<Offset>) -> Result<Bytes, WalRec
 #[cfg(test)]
 mod tests {
     use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
-    use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Uuid};
+    use sakia_protocol::ids::LeaderEpoch;
 
     use super::*;
+    use crate::recovery::test_support::wal_epoch;
 
     #[test]
     fn wal_epochs_are_clipped_to_end_offset() {
-        let run = |start, end: Option<i64>| WalEpoch {
-            bucket: 0,
-            broker: BrokerId::new(1),
-            stream_epoch: BrokerEpoch::new(1),
-            incarnation: Uuid::ZERO,
-            first_object: 0,
-            leader_epoch: LeaderEpoch::new(1),
-            start: Offset::new(start),
-            end: end.map(Offset::new),
-        };
+        let run = |start, end: Option<i64>| WalEpoch { end: end.map(Offset::new), ..wal_epoch(1, start) };
         let wal_epochs = [run(0, Some(10)), run(10, None), run(30, None)];
         let below = |end| wal_epochs_below(&wal_epochs, Offset::new(end));
         assert_eq!(below(20), [run(0, Some(10)), run(10, Some(20))]);
