@@ -8,6 +8,7 @@ from differential.compare import compare
 from differential.schemas import APIS
 from differential.session import Session, Step, has_no_errors
 from support.cluster import ServerCluster
+from support.kafka_broker import COORDINATOR_CONFIG
 
 GROUP_KEY, TRANSACTION_KEY = 0, 1
 # These two names belong to different partitions of an internal topic that has two.
@@ -27,12 +28,7 @@ class SingleBrokerCluster(ServerCluster):
             "memory.budget.bytes": 1280 << 20,
             "message.max.decompressed.bytes": 256 << 20,
             "broker.session.timeout.ms": 30_000,
-            "offsets.topic.replication.factor": 1,
-            "offsets.topic.num.partitions": 2,
-            "transaction.state.log.replication.factor": 1,
-            "transaction.state.log.min.isr": 1,
-            "transaction.state.log.num.partitions": 2,
-            "group.initial.rebalance.delay.ms": 0,
+            **COORDINATOR_CONFIG,
         }
 
 

@@ -10,6 +10,14 @@ from support.protocol.client import Connection
 from support.wait import wait_for
 
 CLUSTER_ID = "q1Sh-9_ISia_zwGINzRvyQ"
+COORDINATOR_CONFIG = {
+    "offsets.topic.replication.factor": 1,
+    "offsets.topic.num.partitions": 2,
+    "transaction.state.log.replication.factor": 1,
+    "transaction.state.log.min.isr": 1,
+    "transaction.state.log.num.partitions": 2,
+    "group.initial.rebalance.delay.ms": 0,
+}
 
 
 class KafkaBroker:
@@ -27,12 +35,7 @@ class KafkaBroker:
             "controller.listener.names": "CONTROLLER",
             "controller.quorum.voters": f"1@127.0.0.1:{port + 1}",
             "log.dirs": sandbox.path / f"kafka-{port}",
-            "offsets.topic.replication.factor": 1,
-            "offsets.topic.num.partitions": 2,
-            "transaction.state.log.replication.factor": 1,
-            "transaction.state.log.min.isr": 1,
-            "transaction.state.log.num.partitions": 2,
-            "group.initial.rebalance.delay.ms": 0,
+            **COORDINATOR_CONFIG,
             **(config or {}),
         }
         properties = sandbox.write_properties(f"kafka-{port}", config)

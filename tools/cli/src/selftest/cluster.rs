@@ -18,10 +18,11 @@ use crate::properties::Properties;
 /// The time after which a node counts as unresponsive.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The keys that the prediction depends on.
-const PREDICTION_KEYS: [&str; 10] = [
+/// The keys that the prediction reads. Defaults that depend on memory follow this machine, not the brokers'.
+const PREDICTION_KEYS: [&str; 11] = [
     "default.replication.factor",
     "remote.wal.fallback.after.ms",
+    "remote.wal.log.manager.combiner.queue.size",
     "remote.wal.log.manager.combiner.task.interval.ms",
     "remote.wal.log.manager.combiner.task.upload.bytes",
     "remote.wal.log.manager.combiner.thread.pool.size",

@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::host;
 use crate::properties;
 
-/// The required keys of a broker. Without a config file, other keys have the cluster's values or their defaults.
+/// The required keys of a broker. They stand in for a config file, with the cluster's settings for the prediction.
 const MINIMAL_CONFIG: [(&str, &str); 6] = [
     ("process.roles", "broker"),
     ("node.id", "1"),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Instant, blocking, blocking_clock, timeout};
+use sakia_io::{Instant, blocking, blocking_clock, now, timeout};
 use sakia_schemas::{DecodedPayload, SchemaDecoder, SchemaError};
 
 /// The time after which a page neither requests nor decodes any more.
@@ -41,20 +41,19 @@ impl PageDecoder {
         F: FnOnce(Arc<Self>) -> T + Clone + Send + 'static,
     {
         let probe = Arc::new(Self { time_left: Mutex::default(), ..Self::new(self.decoder.clone()) });
-        let raw = blocking({
-            let job = job.clone();
-            let probe = probe.clone();
-            move || job(probe)
-        });
-        let raw = raw.await;
+        let first_job = job.clone();
+        let first_decoder = probe.clone();
+        let raw = blocking(move || first_job(first_decoder)).await;
         if probe.first_error().is_none() {
             return raw;
         }
         let time_left = *self.time_left();
-        if let Ok(_permit) = timeout(time_left, lock.acquire_one()).await {
+        let deadline = now() + time_left;
+        let permit = timeout(time_left, lock.acquire_one()).await;
+        self.limit_time_left(deadline - now());
+        if permit.is_ok() {
             return blocking(move || job(self)).await;
         }
-        self.spend(time_left);
         self.first_error.get_or_init(|| DecodeError::PageLimit);
         raw
     }
@@ -63,12 +62,13 @@ impl PageDecoder {
     pub(crate) fn decode(&self, bytes: &[u8]) -> Option<Result<DecodedPayload, DecodeError>> {
         sakia_schemas::split_schema_id(bytes)?;
         let start = (self.clock)();
-        let result = if self.time_left().is_zero() {
+        let time_left = *self.time_left();
+        let result = if time_left.is_zero() {
             Err(DecodeError::PageLimit)
         } else {
             self.decoder.decode(bytes)?.map_err(DecodeError::Schema)
         };
-        self.spend((self.clock)() - start);
+        self.limit_time_left(start + time_left - (self.clock)());
         if let Err(error) = &result {
             self.first_error.get_or_init(|| error.clone());
         }
@@ -79,9 +79,10 @@ impl PageDecoder {
         self.first_error.get()
     }
 
-    fn spend(&self, time: Duration) {
+    /// The reads of one page wait concurrently, so subtracting each wait would count the same time repeatedly.
+    fn limit_time_left(&self, limit: Duration) {
         let mut time_left = self.time_left();
-        *time_left = time_left.saturating_sub(time);
+        *time_left = limit.min(*time_left);
     }
 
     fn time_left(&self) -> MutexGuard<'_, Duration> {
@@ -91,7 +92,6 @@ impl PageDecoder {
 
 #[cfg(test)]
 mod tests {
-    use sakia_io::now;
     use sakia_io::sim::World;
 
     use super::*;
