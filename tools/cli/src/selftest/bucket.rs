@@ -196,9 +196,8 @@ impl BucketTest {
         if suite.clean_up().await.is_err()
             && let Err(error) = suite.clean_up().await
         {
-            result
-                .problems
-                .push(format!("failed to clean up the bucket: {error}; delete the keys under {}", self.prefix));
+            let prefix = &self.prefix;
+            result.problems.push(format!("failed to clean up the bucket: {error}; delete the keys under {prefix}"));
         }
         Ok(result)
     }
@@ -278,7 +277,8 @@ impl BucketTest {
 }
 
 fn is_transient(error: &StoreError) -> bool {
-    matches!(error, StoreError::Transient { .. } | StoreError::Unknown { timed_out: false, .. })
+    use StoreError::{InvalidResponse, Transient, Unknown};
+    matches!(error, Transient { .. } | InvalidResponse { .. } | Unknown { timed_out: false, .. })
 }
 
 /// Repeats a request after transient failures, and adds the repetitions to `retries`.
