@@ -289,17 +289,24 @@ async fn delete(store: &dyn ObjectStore, keys: &[ObjectKey]) -> CheckResult {
 async fn with_retries(request: &'static str, send: impl Fn() -> StoreFuture<()>) -> CheckResult {
     for _ in 1..BULK_ATTEMPTS {
         match send().await {
-            Err(StoreError::Transient { .. } | StoreError::Unknown { timed_out: false, .. }) => {}
+            Err(error) if is_transient(&error) => {}
             outcome => return outcome.map_err(failed(request)),
         }
     }
     send().await.map_err(failed(request))
 }
 
+/// Returns whether a request that failed with `error` is worth repeating at once.
+pub fn is_transient(error: &StoreError) -> bool {
+    use StoreError::{InvalidResponse, Transient, Unknown};
+    matches!(error, Transient { .. } | InvalidResponse { .. } | Unknown { timed_out: false, .. })
+}
+
 /// Returns the outcome of a request, unless it is a transient failure, which says nothing about the store's behavior.
 fn conclusive<T>(request: &'static str, outcome: Result<T, StoreError>) -> CheckResult<Result<T, StoreError>> {
     match outcome {
-        Err(error @ (StoreError::Transient { .. } | StoreError::Unknown { .. })) => Err(failed(request)(error)),
+        Err(error @ StoreError::Unknown { .. }) => Err(failed(request)(error)),
+        Err(error) if is_transient(&error) => Err(failed(request)(error)),
         outcome => Ok(outcome),
     }
 }

@@ -14,7 +14,7 @@ use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::key::{ObjectKey, normalize_prefix};
 use sakia_remote::limits::{TIER_PART_BYTES, TYPICAL_OBJECT_BYTES};
 use sakia_remote::request::{CreateOnly, Put, StoreError};
-use sakia_store::conformance::{Check, ConformanceError, ConformanceSuite};
+use sakia_store::conformance::{Check, ConformanceError, ConformanceSuite, is_transient};
 use sakia_store::open::{OpenError, open};
 use sakia_store::{ObjectStore, StoreFuture, ThreadedStore};
 use serde::Serialize;
@@ -172,7 +172,7 @@ impl BucketTest {
         let key = ObjectKey::new(&format!("{}first", self.prefix));
         let first = Put { key: key.clone(), parts: vec![Bytes::from_static(b"sakia")], create_only: CreateOnly::No };
         if let Err(error) = with_retries(&self.retries, || self.store.put(first.clone())).await {
-            if matches!(error, StoreError::Unknown { .. }) {
+            if matches!(error, StoreError::Unknown { .. } | StoreError::InvalidResponse { .. }) {
                 // The object may exist, but the bucket is unlikely to respond now.
                 let _ = self.store.delete(vec![key]).await;
             }
@@ -276,11 +276,6 @@ impl BucketTest {
     }
 }
 
-fn is_transient(error: &StoreError) -> bool {
-    use StoreError::{InvalidResponse, Transient, Unknown};
-    matches!(error, Transient { .. } | InvalidResponse { .. } | Unknown { timed_out: false, .. })
-}
-
 /// Repeats a request after transient failures, and adds the repetitions to `retries`.
 async fn with_retries<T>(retries: &Cell<u32>, request: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
     for _ in 0..RETRIES_MAX {
@@ -345,7 +340,7 @@ mod tests {
 
         fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
             if self.fault == Fault::FailsTwoRequests && key.as_str().ends_with("/0/ranges/none") {
-                return Box::pin(async { Err(StoreError::Transient { reason: "slow down".to_owned() }) });
+                return Box::pin(async { Err(StoreError::InvalidResponse { reason: "truncated".to_owned() }) });
             }
             self.inner.get(key, range)
         }
