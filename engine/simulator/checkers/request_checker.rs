@@ -22,6 +22,9 @@ use crate::checkers::coverage::{self, Check};
 /// Allows for repeated reads of a few objects, such as seals and checkpoints.
 const EXTRA_REQUESTS_MAX: usize = 50;
 
+/// The most objects in the first read-ahead window of a lagging follower.
+const FIRST_WINDOW_OBJECTS: usize = 128;
+
 /// The purposes that read or write each object once. Garbage collection repeats its requests at every pass.
 const CHECKED_PURPOSES: [Purpose; 4] = [Purpose::Wal, Purpose::Follower, Purpose::Relay, Purpose::Recovery];
 
@@ -63,22 +66,23 @@ impl RequestChecker {
                 coverage::on_check(Check::RequestsPerObject);
             }
             assert!(
-                count <= self.requests_per_object_max(purpose) * objects + EXTRA_REQUESTS_MAX,
+                count <= self.requests_max(purpose, objects) + EXTRA_REQUESTS_MAX,
                 "too many store requests per object: {host} sent {count} of type {verb:?} for {objects} objects, for \
                  the purpose {purpose:?}"
             );
         }
     }
 
-    /// Returns the average number of requests per object that is allowed.
-    fn requests_per_object_max(&self, purpose: Purpose) -> usize {
+    /// Returns the number of requests that is allowed for `objects` objects.
+    fn requests_max(&self, purpose: Purpose, objects: usize) -> usize {
         let has_gap = !self.missing_objects.lock().expect("lock is not poisoned").is_empty();
         match purpose {
-            // A follower needs one GET, and a second one for the partitions that start to catch up later.
-            Purpose::Follower if !has_gap => 2,
+            // A follower needs one GET, and a second one for the partitions that start to catch up later. Those that
+            // must truncate first can start later still, and repeat at most the first window.
+            Purpose::Follower if !has_gap => 2 * objects + objects.min(FIRST_WINDOW_OBJECTS),
             // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
             // head of an object, and its slices for the replay and for the backfill.
-            _ => 3,
+            _ => 3 * objects,
         }
     }
 }

@@ -44,7 +44,8 @@ use crate::tests::failover::failover_matrix;
 /// after its batch has been tiered. In seed 15828599, a backfill begins and is discarded between two checks. In
 /// seed 1283048350, a moved replica is deleted while the only other copy is on an unmounted volume. In seed 1283048603,
 /// a broker with a slow disk stops with many unwritten segments. In seed 3164109854, garbage collection polls closed
-/// streams. In seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times.
+/// streams. In seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times. In
+/// seed 1021651695, they start to catch up at three different times, the last ones after a truncation.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -64,6 +65,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     900_957,
     903_243,
     15_828_599,
+    1_021_651_695,
     1_283_048_350,
     1_283_048_603,
     3_164_109_854,
