@@ -355,7 +355,12 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
                 let kafka = KafkaClient::new("configuring", &run.cluster.hosts());
                 run.cluster.spawn_awaited(&run.history, change.attempt(kafka));
             }
-            Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
+            Step::Reassign(tp, target) => {
+                if let Some(target) = target {
+                    run.allow_takeover(scenario, tp, target.len());
+                }
+                run.start_reassignment(tp, target.clone());
+            }
             Step::ChangeQuorum(change) => run.change_quorum(*change),
             Step::SetNameService(service) => run.cluster.set_name_service(*service),
             Step::InjectLasting(number, fault) => run.inject_lasting(*number, *fault),
@@ -501,6 +506,15 @@ impl Simulation {
         }
     }
 
+    /// A partition in object mode with fewer replicas than there are brokers can be taken over. A stand-in deletes its
+    /// log when it returns the partition, and the replica does if the stand-in keeps it.
+    fn allow_takeover(&self, scenario: &Scenario, tp: &TopicPartition, replicas: usize) {
+        let topic = scenario.topics.iter().find(|topic| topic.name == tp.0);
+        if replicas < scenario.spec.brokers && topic.is_some_and(|topic| scenario.may_use_object_acks(topic)) {
+            self.allow_removal(tp, &[]);
+        }
+    }
+
     /// Installs the checker that compares the replicas' logs, and runs it periodically.
     fn install_prefix_checker(&self, scenario: &Scenario) {
         let disks = self.cluster.brokers.iter().map(|node| (node.id, node.machine.clone())).collect();
@@ -508,13 +522,9 @@ impl Simulation {
         let topics = scenario.topics.iter().filter(|topic| topic.policy().is_compacted());
         let compacted = topics.map(|topic| topic.name.clone()).chain(COORDINATOR_TOPICS.map(str::to_owned)).collect();
         let checker = PrefixChecker::new(disks, permanent_topics).with_compacted_topics(compacted);
-        // A stand-in deletes its log when it returns a partition, and the replica does if the stand-in keeps it.
-        let may_be_taken_over = |topic: &&Topic| {
-            let has_spare_broker = usize::try_from(topic.replicas).is_ok_and(|count| count < scenario.spec.brokers);
-            scenario.may_use_object_acks(topic) && has_spare_broker
-        };
-        for tp in scenario.topics.iter().filter(may_be_taken_over).flat_map(Topic::topic_partitions) {
-            self.allow_removal(&tp, &[]);
+        for topic in &scenario.topics {
+            let replicas = usize::try_from(topic.replicas).expect("the replication factor is positive");
+            topic.topic_partitions().for_each(|tp| self.allow_takeover(scenario, &tp, replicas));
         }
         self.history.prefix_checker.replace(Some(checker));
         let history = self.history.clone();

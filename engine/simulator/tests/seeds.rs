@@ -45,7 +45,8 @@ use crate::tests::failover::failover_matrix;
 /// seed 1283048350, a moved replica is deleted while the only other copy is on an unmounted volume. In seed 1283048603,
 /// a broker with a slow disk stops with many unwritten segments. In seed 3164109854, garbage collection polls closed
 /// streams. In seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times. In
-/// seed 1021651695, they start to catch up at three different times, the last ones after a truncation.
+/// seed 1021651695, they start to catch up at three different times, the last ones after a truncation. In
+/// seed 1021651893, a partition is taken over after a reassignment has lowered its replication factor.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -66,6 +67,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     903_243,
     15_828_599,
     1_021_651_695,
+    1_021_651_893,
     1_283_048_350,
     1_283_048_603,
     3_164_109_854,
