@@ -22,7 +22,7 @@ use crate::checkers::coverage::{self, Check};
 /// Allows for repeated reads of a few objects, such as seals and checkpoints.
 const EXTRA_REQUESTS_MAX: usize = 50;
 
-/// The most objects in the first read-ahead window of a lagging follower.
+/// The most objects in the first read-ahead window of a lagging follower (`InFlightLimit::MIN`).
 const FIRST_WINDOW_OBJECTS: usize = 128;
 
 /// The purposes that read or write each object once. Garbage collection repeats its requests at every pass.
@@ -78,7 +78,7 @@ impl RequestChecker {
         let has_gap = !self.missing_objects.lock().expect("lock is not poisoned").is_empty();
         match purpose {
             // A follower needs one GET, and a second one for the partitions that start to catch up later. Those that
-            // must truncate first can start later still, and repeat at most the first window.
+            // must truncate first can start later still, so one more window may be repeated.
             Purpose::Follower if !has_gap => 2 * objects + objects.min(FIRST_WINDOW_OBJECTS),
             // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
             // head of an object, and its slices for the replay and for the backfill.
