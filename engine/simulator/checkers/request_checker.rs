@@ -78,7 +78,7 @@ impl RequestChecker {
         let has_gap = !self.missing_objects.lock().expect("lock is not poisoned").is_empty();
         match purpose {
             // A follower needs one GET, and a second one for the partitions that start to catch up later. Those that
-            // must truncate first can start later still, so one more window may be repeated.
+            // must truncate first can start later still, and download their first read-ahead window a third time.
             Purpose::Follower if !has_gap => 2 * objects + objects.min(FIRST_WINDOW_OBJECTS),
             // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
             // head of an object, and its slices for the replay and for the backfill.

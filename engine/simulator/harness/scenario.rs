@@ -506,8 +506,8 @@ impl Simulation {
         }
     }
 
-    /// A partition in object mode with fewer replicas than there are brokers can be taken over. A stand-in deletes its
-    /// log when it returns the partition, and the replica does if the stand-in keeps it.
+    /// Lets every broker delete its log of `tp` if the partition can be taken over. A stand-in deletes its log when it
+    /// returns the partition, and the replica does if the stand-in keeps it.
     fn allow_takeover(&self, scenario: &Scenario, tp: &TopicPartition, replicas: usize) {
         let topic = scenario.topics.iter().find(|topic| topic.name == tp.0);
         if replicas < scenario.spec.brokers && topic.is_some_and(|topic| scenario.may_use_object_acks(topic)) {

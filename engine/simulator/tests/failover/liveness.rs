@@ -175,6 +175,13 @@ impl Fixture {
         Verb::ALL.into_iter().map(|verb| self.cluster.bucket.requests(&name, verb).sent).sum()
     }
 
+    fn end_outage_and_finish(self, bucket: usize) {
+        self.cluster.buckets[bucket].change_faults(|faults| faults.availability = Availability::Up);
+        self.run_for(RECOVERY_TIME);
+        self.assert_uses_remote_wal();
+        self.finish();
+    }
+
     /// Stops the clients and runs the final checks.
     fn finish(mut self) {
         checks::finish(&mut self.cluster, &self.history, &self.consumers);
@@ -387,10 +394,7 @@ fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
     });
     assert!(has_backlog, "the metrics should show the upload backlog");
     assert_eq!(fixture.shrinks(), 0, "no ISR should shrink");
-    fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Up);
-    fixture.run_for(RECOVERY_TIME);
-    fixture.assert_uses_remote_wal();
-    fixture.finish();
+    fixture.end_outage_and_finish(0);
 }
 
 #[test]
@@ -469,10 +473,7 @@ fn access_denied_backs_off_and_recovers() {
     assert_eq!(missing(&fixture), before.0, "no object should be counted as missing");
     assert!(rejected(&fixture) > before.1, "the metrics should show the rejected PUTs");
     assert_eq!(fixture.shrinks(), 0, "no ISR should shrink");
-    fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Up);
-    fixture.run_for(RECOVERY_TIME);
-    fixture.assert_uses_remote_wal();
-    fixture.finish();
+    fixture.end_outage_and_finish(0);
 }
 
 #[test]
@@ -524,10 +525,7 @@ fn outage_of_one_bucket_affects_only_leaders_that_use_it() {
     assert!(references(&fixture, 0) > before.1 + 200, "that leader should keep sending references");
     assert!(bytes_out(&fixture, 1) > before.0[1] + 10_000, "the other leader should fall back");
     assert_eq!(fixture.shrinks(), 0, "no ISR should shrink");
-    fixture.cluster.buckets[1].change_faults(|faults| faults.availability = Availability::Up);
-    fixture.run_for(RECOVERY_TIME);
-    fixture.assert_uses_remote_wal();
-    fixture.finish();
+    fixture.end_outage_and_finish(1);
 }
 
 /// Covers R13.
