@@ -25,6 +25,7 @@ def pytest_addoption(parser):
     group.addoption("--kill-rounds", type=int, metavar="N", help="run only the broker crash test, for N rounds")
     group.addoption("--soak-minutes", type=float, metavar="N", help="run only the soak test, for N minutes")
     group.addoption("--soak-cases", action="store_true", help="run only the storage fault scenarios, for over an hour")
+    group.addoption("--kubelet", action="store_true", help="run only the chart on kubelets in an emulated machine")
     group.addoption("--without-io-uring", action="store_true", help="deny io_uring, so that Sakia falls back to epoll")
     group.addoption("--seed", type=int, help="seed for randomized faults and fuzzing")
     group.addoption("--kafka", metavar="HOST:PORT", help="use this single-node Apache Kafka instead of starting one")
@@ -50,11 +51,12 @@ def pytest_configure(config):
 def is_selected(item, options):
     markers = {marker.name for marker in item.iter_markers()}
     exclusive = {"kill_rounds": options.kill_rounds, "soak": options.soak_minutes, "soak_case": options.soak_cases}
+    exclusive["kubelet"] = options.kubelet
     if any(exclusive.values()):
         return any(exclusive.get(marker) for marker in markers)
     if "karapace" in markers:
         return bool(options.karapace)
-    return not markers & {"soak", "soak_case_only"} and (options.full or "full" not in markers)
+    return not markers & {"kubelet", "soak", "soak_case_only"} and (options.full or "full" not in markers)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -66,7 +68,7 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if scale.mode != scale.GATE and item.get_closest_marker("timed"):
             item.add_marker(pytest.mark.serial)
-        if options.kill_rounds or options.soak_minutes or options.soak_cases:
+        if options.kill_rounds or options.soak_minutes or options.soak_cases or options.kubelet:
             seconds = 3600 + 60 * ((options.kill_rounds or 0) + (options.soak_minutes or 0))
             item.add_marker(pytest.mark.timeout(seconds))
     slow_files = {item.path for item in items if item.get_closest_marker("slow")}

@@ -17,6 +17,7 @@ from support.java_tools import JAVA_DIR, spawn_java
 from support.kafka_broker import KafkaBroker
 from support.mirror import promote, start_mirror
 from support.protocol.client import Connection
+from support.restore import TwoBrokerCluster, lose_all_disks, restore_with_loss_and_start, wait_for_backups
 from support.scale import scaled
 from support.wait import wait_for
 
@@ -131,6 +132,39 @@ def test_counts_are_exact_across_crashes_and_state_is_restored(sandbox):
     producing.join()
     assert checker.producer.flush(60) == 0
     checker.wait_for_progress(application)
+    assert checker.seen == checker.expected
+
+
+@pytest.mark.full
+def test_application_continues_from_its_backup_after_every_disk_is_lost(sandbox):
+    cluster = TwoBrokerCluster(sandbox, {"backup.interval.ms": 1000, "log.cleaner.backoff.ms": 500}).start_all()
+    for topic in ["lines", *OUTPUT_TOPICS]:
+        cluster.create_topic(topic, PARTITIONS, {"remote.storage.enable": "true", "remote.wal.ack": "object"})
+    checker = CountChecker(sandbox, cluster.bootstrap)
+
+    def count_lines(application):
+        for _ in range(300):
+            checker.produce_line()
+            time.sleep(0.01)
+        assert checker.producer.flush(60) == 0
+        checker.wait_for_progress(application)
+
+    application = start_application(sandbox, cluster.bootstrap, "before")
+    count_lines(application)
+    count_lines(application)
+    wait_for("the changelog to be compacted", lambda: first_offset(cluster.bootstrap, CHANGELOG) > 0, 60)
+    wait_for_backups(cluster)
+    lose_all_disks(cluster)
+    application.kill()
+
+    report = restore_with_loss_and_start(cluster)
+    changelogs = [partition for partition in report["partitions"] if partition["topic"].endswith("-changelog")]
+    assert len(changelogs) == 2 * PARTITIONS
+    for partition in changelogs:
+        [recovered] = partition["recovered"]
+        assert recovered["source"] == "backup" and 0 < time.time() - recovered["timestamp_ms"] / 1000 < 300
+    checker.connect(cluster.bootstrap)
+    count_lines(start_application(sandbox, cluster.bootstrap, "after"))
     assert checker.seen == checker.expected
 
 

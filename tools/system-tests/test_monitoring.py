@@ -1,17 +1,24 @@
 """The Grafana dashboards and the Prometheus alert rules in tools/packages, and their runbook."""
 
+import contextlib
 import json
 import math
+import os
 import re
 import runpy
+import shutil
+from pathlib import Path
 
 import pytest
 import yaml
+from confluent_kafka import TopicPartition
 
-from support.cluster import BROKERS, CONTROLLER, EmbeddedBucketCluster, s3_url
+from support.cluster import BROKERS, CONTROLLER, EmbeddedBucketCluster, run_binary, s3_url
+from support.confluent import open_consumer
+from support.console import ConsoleClient
 from support.containers import PACKAGES, output_of
 from support.cost_attribution import fetch_as
-from support.environment import REPOSITORY, require_program
+from support.environment import REPOSITORY, binary, missing_prerequisite, require_program
 from support.prometheus import Prometheus
 from support.security import CertificateAuthority
 from support.wait import eventually, wait_for
@@ -23,8 +30,16 @@ RULES = [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule
 DASHBOARDS = {path.name: path.read_text() for path in (PACKAGES / "grafana").glob("*.json")}
 SELECTOR = re.compile(r"(\w+)(\{[^}]*\})")
 GRAFANA_VARIABLES = {"$job": "sakia", "$instance": ".*", "$__rate_interval": "10m"}
-# These depend on the machine's load, on the test's certificate and on its low throughput.
-INCIDENTAL_ALERTS = {"SakiaShardSaturated", "SakiaWalUploadsSlow", "SakiaCertificateExpiring", "SakiaWalLosesMoney"}
+# These depend on the machine's load, on its disk, on the test's certificate and on its low throughput.
+INCIDENTAL_ALERTS = {
+    "SakiaShardSaturated",
+    "SakiaShardStarved",
+    "SakiaWalUploadsSlow",
+    "SakiaLogDirectoryFilling",
+    "SakiaDriveSlow",
+    "SakiaCertificateExpiring",
+    "SakiaWalLosesMoney",
+}
 
 
 def dashboard_queries():
@@ -106,12 +121,23 @@ def start_prometheus(sandbox, cluster):
     return Prometheus(sandbox, cluster, (*BROKERS, CONTROLLER), [rules], "2s")
 
 
+def commit_first_offsets(cluster, group, topic, partitions):
+    with open_consumer(cluster.bootstrap, group) as consumer:
+        consumer.commit(offsets=[TopicPartition(topic, index, 0) for index in range(partitions)], asynchronous=False)
+
+
+def has_block_device(path):
+    device = path.stat().st_dev
+    return Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
+
+
 def start_load(cluster):
     """Produces to and consumes from a tiered topic, and reads its first record back from tiered storage."""
     tiered = {"remote.storage.enable": "true", "local.retention.bytes": 1, "internal.segment.bytes": 200_000}
     cluster.create_topic("orders", 4, {**tiered, "min.insync.replicas": 2})
     producer = BackgroundProducer(cluster, "orders", 4, rate=500)
     BackgroundConsumer(cluster, "orders", 4)
+    commit_first_offsets(cluster, "stopped", "orders", 4)
     with cluster.connect(cluster.leader("orders")) as client:
 
         def read_tiered():
@@ -150,7 +176,10 @@ def test_queries_return_series_and_alerts_follow_faults(sandbox):
             return any(math.isfinite(float(series["value"][1])) for series in prometheus.query(query))
 
         selectors = ["".join(parts) for rule in RULES for parts in SELECTOR.findall(rule["expr"])]
-        assert [query for query in dashboard_queries() + selectors if not has_values(query)] == []
+        queries = dashboard_queries() + selectors
+        if not has_block_device(sandbox.path):
+            queries = [query for query in queries if "sakia_drive_" not in query]
+        assert [query for query in queries if not has_values(query)] == []
 
     with cluster.connect() as client:
         client.metadata(["no such topic"])
@@ -166,3 +195,77 @@ def test_queries_return_series_and_alerts_follow_faults(sandbox):
     wait_for_alerts()
     rules = [rule for group in prometheus.get("rules")["groups"] for rule in group["rules"]]
     assert {rule["name"]: rule["health"] for rule in rules} == {rule["alert"]: "ok" for rule in RULES}
+
+
+@pytest.mark.full
+def test_lag_space_and_drive_metrics_have_the_true_values(sandbox):
+    cluster = EmbeddedBucketCluster(sandbox).start_all()
+    cluster.create_topic("orders", 4)
+    commit_first_offsets(cluster, "stopped", "orders", 4)
+    written = ("sakia_drive_bytes_total", "operation", [1])
+    written_before = cluster.metric_by_label(*written)["write"]
+    cluster.admin("bench", "produce", "--topic", "orders", "--rate", "2MB/s", "--duration", "2s")
+    records = cluster.topic_metric("messagesin_total", "orders")
+
+    def lag(unit):
+        return cluster.metric(f'sakia_group_lag_{unit}{{group="stopped",topic="orders"}}')
+
+    wait_for("the lag", lambda: lag("offsets") == records > 0, 45)
+    age = lag("seconds")
+    wait_for("the lag to rise", lambda: lag("seconds") >= age + 25, 45)
+
+    disk = shutil.disk_usage(cluster.log_dir(1))
+    assert cluster.metric_by_label("sakia_log_dir_size_bytes", nodes=[1]) == {str(cluster.log_dir(1)): disk.total}
+    assert cluster.metric("sakia_log_dir_free_bytes", [1]) == pytest.approx(disk.free, abs=disk.total / 50)
+    if has_block_device(sandbox.path):
+        os.sync()
+        assert cluster.metric_by_label(*written)["write"] - written_before >= records * 1000
+
+
+@contextlib.contextmanager
+def cpu_limit(pid, percent):
+    """Limits a process with a cgroup, as a container's CPU limit does."""
+    root = Path("/sys/fs/cgroup")
+    is_v2 = (root / "cgroup.controllers").exists()
+    parent = root if is_v2 else root / "cpu"
+    if not os.access(parent, os.W_OK):
+        missing_prerequisite("this test needs root, to create a cgroup")
+    group = parent / f"sakia-test-{pid}"
+    group.mkdir()
+    try:
+        (group / ("cpu.max" if is_v2 else "cpu.cfs_quota_us")).write_text(str(percent * 1000))
+        (group / "cgroup.procs").write_text(str(pid))
+        yield
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            (parent / "cgroup.procs").write_text(str(pid))
+        group.rmdir()
+
+
+@pytest.mark.full
+def test_starved_broker_is_named_instead_of_the_producer(sandbox):
+    cluster = EmbeddedBucketCluster(sandbox, {"shards": 1, "broker.session.timeout.ms": 60_000}).start_all()
+    cluster.create_topic("orders", 4)
+    console = ConsoleClient(cluster)
+
+    def starved_shards():
+        report = json.loads(run_binary("sakia", "cluster", "health", "--json", "-b", cluster.address(2)).stdout)
+        return [shard for it in report["findings"] if it["check"] == "starved_shards" for shard in it["affected"]]
+
+    def names_the_cause():
+        """The starved broker can be too slow for a page, and even then the producer must not be blamed."""
+        page = console.page("/advice")
+        assert "is limited by its" not in page
+        return "Brokers are starved of CPU time" in page
+
+    with cpu_limit(cluster.pid(1), 3):
+        load = ["--topic=orders", "--connections=1", "--batch-size=16KiB", "--batches-per-request=1", "--duration=5m"]
+        producer = sandbox.spawn("bench", [binary("sakia"), "bench", "produce", "-b", cluster.bootstrap, *load])
+        wait_for("the broker to starve", lambda: cluster.metric("sakia_shard_starved", [1]), 150)
+        wait_for("the verdict", lambda: "Shards are starved of CPU time" in console.page("/"), 60)
+        wait_for("the advice", names_the_cause, 60)
+        wait_for("the finding", lambda: starved_shards() == ["shard 0 of broker 1"], 30)
+        assert cluster.metric("sakia_shard_cpu_wait_seconds_total", [1]) >= 30
+        producer.kill()
+    wait_for("the broker to recover", lambda: not cluster.metric("sakia_shard_starved", [1]), 90)
+    assert "shard 0 of broker 1" not in starved_shards()

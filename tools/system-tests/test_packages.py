@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import tempfile
+import uuid
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
 from support import containers
-from support.chart import CHART, NAMESPACE, Pod, Release, helm
+from support.chart import CHART, HOST_IP, NAMESPACE, Pod, Release, helm
 from support.cluster import aws_variables, http_get, run_binary
 from support.containers import PACKAGES, Container, ContainerHost, is_healthy, output_of, podman, set_up_podman
 from support.environment import REPOSITORY, binary, require_program
@@ -37,6 +38,16 @@ ZONES = [
     {"name": "eu-west-1a", "number": 1, "brokers": 2, "controllers": 1},
     {"name": "eu-west-1c", "number": 3, "brokers": 1, "controllers": 1},
 ]
+LOAD_BALANCERS = {"enabled": True, "type": "LoadBalancer", "host": "$(POD_NAME).example.com"}
+ALL_FEATURES = {
+    "ipv6": True,
+    "listeners": {"external": "SASL_SSL"},
+    "external": {"enabled": True, "sourceRanges": ["192.0.2.0/24", "2001:db8::/32"]},
+    "networkPolicy": {"enabled": True},
+    "seccomp": {"localhostProfile": "sakia.json", "installer": {"enabled": True, "namespace": "kube-system"}},
+    "brokers": {"storage": {"drives": 3}},
+    "rebalancer": {"enabled": True},
+}
 
 
 def bucket_url(prefix, host):
@@ -269,7 +280,7 @@ def test_compose_services_form_a_cluster_that_replicates_through_the_bucket(sand
 @pytest.mark.parametrize("arguments", [[], ["--values", SECURE_VALUES]], ids=["default", "secure"])
 def test_chart_passes_helm_lint(artifact, arguments):
     monitoring = {"serviceMonitor": {"enabled": True}, "prometheusRule": {"enabled": True}}
-    result = helm("lint", "--strict", artifact("*.tgz"), *arguments, values=monitoring)
+    result = helm("lint", "--strict", artifact("*.tgz"), *arguments, values=monitoring | ALL_FEATURES)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
@@ -286,6 +297,15 @@ def test_chart_passes_helm_lint(artifact, arguments):
         ({"console": {"config": {"console.listen": "0.0.0.0:80"}}}, "console.listen"),
         ({"listeners": {"client": "SASL_SSL"}}, "its own sasl.* keys"),
         ({"listeners": {"client": "SSL"}, "console": {"config": {"ssl.keystore.location": "/a"}}}, "auth.token"),
+        ({"listeners": {"client": "SASL_SSL"}, "console": {"enabled": False}, "rebalancer": {"enabled": True}}, "sasl"),
+        ({"config": {"log.dirs": "/a"}}, "log.dirs"),
+        ({"controllers": {"storage": {"drives": 2}}}, "drives"),
+        ({"external": {"enabled": True}}, "set listeners.external"),
+        ({"external": LOAD_BALANCERS, "listeners": {"external": "PLAINTEXT"}}, "can be public"),
+        ({"external": LOAD_BALANCERS, "listeners": {"external": "SSL"}}, "can be public"),
+        ({"external": {**LOAD_BALANCERS, "host": "example.com"}, "listeners": {"external": "SASL_SSL"}}, "own name"),
+        ({**ALL_FEATURES, "networkPolicy": {"enabled": False}}, "only a NetworkPolicy"),
+        ({"seccomp": {"installer": {"enabled": True}}}, "needs a file name"),
     ],
 )
 def test_chart_rejects_invalid_values(values, message):
@@ -326,15 +346,54 @@ def test_chart_budgets_and_monitors_cover_all_zones(sandbox):
     output_of("promtool", "check", "rules", sandbox.path / "rules.json")
 
 
-class ConsolePod(Pod):
-    """The pod of the console's Deployment, under the name of its Service."""
+@pytest.mark.full
+@pytest.mark.parametrize("external", [{"enabled": True, "nodePortBase": 31000}, LOAD_BALANCERS])
+def test_chart_advertises_the_service_of_each_broker_to_clients_outside(sandbox, external):
+    annotations = {"external-dns.alpha.kubernetes.io/hostname": "$(POD_NAME).example.com"}
+    values = {
+        "zones": ZONES,
+        "listeners": {"external": "PLAINTEXT"},
+        "external": {**external, "annotations": annotations, "sourceRanges": ["192.0.2.0/24"]},
+        "networkPolicy": {"enabled": True},
+    }
+    release = Release(values=values)
+    config = sandbox.path / "broker.properties"
+    config.write_text(release.get("ConfigMap", "sakia")["data"]["broker.properties"])
+    brokers = release.select({"app.kubernetes.io/component": "broker"})
+    assert release.select(release.get("Service", "sakia-bootstrap")["spec"]["selector"]) == brokers
+    for pod in brokers:
+        service = release.get("Service", pod.name)
+        assert release.select(service["spec"]["selector"]) == [pod]
+        assert service["spec"]["externalTrafficPolicy"] == "Local"
+        [port], [name] = service["spec"]["ports"], service["metadata"]["annotations"].values()
+        if external is LOAD_BALANCERS:
+            assert service["spec"]["loadBalancerSourceRanges"] == ["192.0.2.0/24"]
+            address = f"{name}:{port['port']}"
+        else:
+            address = f"{HOST_IP}:{port['nodePort']}"
+        assert pod.variables()["SAKIA_ADVERTISED_LISTENERS"].endswith(f",EXTERNAL://{address}")
+        result = run_binary("sakia", "config", "check", "--json", "--config", config, variables=pod.variables())
+        assert [problem for problem in json.loads(result.stdout)["problems"] if problem["severity"] != "note"] == []
 
-    def __init__(self, release):
+
+@pytest.mark.full
+def test_chart_network_policy_has_no_rule_that_admits_everybody():
+    release = Release(values={**ALL_FEATURES, "networkPolicy": {"enabled": True, "clients": []}})
+    rules = release.get("NetworkPolicy", "sakia")["spec"]["ingress"]
+    assert sorted(port["port"] for rule in rules for port in rule["ports"]) == [9092, 9093, 9094, 9095]
+    assert all(rule["from"] for rule in rules)
+
+
+class ClientPod(Pod):
+    """The pod of the console or the rebalancer, under the name of its Deployment."""
+
+    def __init__(self, release, component):
         self.release = release
-        self.name = "sakia-console"
+        self.name = f"sakia-{component}"
         self.host_name = f"{self.name}.{NAMESPACE}.svc.cluster.local"
+        self.claims = []
         template = release.get("Deployment", self.name)["spec"]["template"]
-        assert release.get("Service", self.name)["spec"]["selector"].items() <= template["metadata"]["labels"].items()
+        self.labels = template["metadata"]["labels"]
         self.spec = template["spec"]
         [self.container] = self.spec["containers"]
 
@@ -343,17 +402,19 @@ class ConsolePod(Pod):
 
 
 @pytest.mark.full
-def test_chart_console_is_optional_and_lacks_the_privileges_of_the_nodes():
+@pytest.mark.parametrize("component", ["console", "rebalancer"])
+def test_chart_clients_are_optional_and_lack_the_privileges_of_the_nodes(component):
     assert Release(values={"console": {"enabled": False}, "listeners": {"client": "SASL_SSL"}}).all("Deployment") == []
-    console = ConsolePod(Release("--values", SECURE_VALUES, values={"seccomp": {"localhostProfile": "sakia.json"}}))
-    assert console.container["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
-    assert "serviceAccountName" not in console.spec
-    assert [one["secret"]["secretName"] for one in console.spec["volumes"] if "secret" in one] == ["sakia-console"]
+    pod = ClientPod(Release("--values", SECURE_VALUES, values=ALL_FEATURES), component)
+    assert pod.container["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    assert "serviceAccountName" not in pod.spec
+    assert [one["secret"]["secretName"] for one in pod.spec["volumes"] if "secret" in one] == [pod.name]
 
 
 def start_console(host, release, prober):
     """Starts the console's pod, waits for its probes, and returns its URL."""
-    pod = ConsolePod(release)
+    pod = ClientPod(release, "console")
+    assert release.get("Service", pod.name)["spec"]["selector"].items() <= pod.labels.items()
     host.play(pod)
     for probe in ("livenessProbe", "readinessProbe"):
         wait_until_succeeds(prober, "curl", "-fsk", pod.probe_url(probe))
@@ -383,7 +444,7 @@ def test_chart_forms_a_rack_aware_cluster_that_survives_a_restart(host):
         "tieredStorage": {"url": bucket_url("tier", "bucket-1")},
         "seccomp": {"localhostProfile": "sakia.json"},
         "config": {"remote.wal.adaptive.enable": False, "log.retention.ms": 86_400_000_000},
-        "brokers": {"config": {"shards": 1}, "envFrom": [{"secretRef": {"name": "bucket"}}]},
+        "brokers": {"config": {"shards": 1}, "storage": {"drives": 2}, "envFrom": [{"secretRef": {"name": "bucket"}}]},
     }
     release = Release(values=values, secrets={"bucket": aws_variables()})
     running = start_release(host, release)
@@ -440,8 +501,9 @@ def test_chart_with_the_secure_example_needs_credentials(sandbox, host):
         "sakia-http": {"token": "http-secret"},
         "sakia-console": {"tls.key": console_key.read_text(), "tls.crt": console_certificate.read_text()}
         | {"ca.crt": ca.certificate.read_text(), "password": "console-secret"},
+        "sakia-rebalancer": {"ca.crt": ca.certificate.read_text(), "password": "rebalancer-secret"},
     }
-    values = {"brokers": {"config": {"shards": 1}}}
+    values = {"brokers": {"config": {"shards": 1}}, "rebalancer": {"enabled": True, "args": ["--interval", "1s"]}}
     release = Release("--values", SECURE_VALUES, values=values, secrets=secrets)
     running = start_release(host, release)
     broker = running["sakia-broker-zone1-100"]
@@ -459,6 +521,14 @@ def test_chart_with_the_secure_example_needs_credentials(sandbox, host):
     url = start_console(host, release, broker)
     page = broker.output_of("curl", "-sL", "--cacert", "/etc/sakia/secrets/sakia-tls/ca.crt", f"{url}/topics")
     assert "password" in page and "orders" not in page
+
+    broker.output_of("sakia", "user", "create", "rebalancer", "--password-stdin", *options, stdin="rebalancer-secret")
+    allow = ["sakia", "acl", "create", "--principal", "rebalancer", *options, "--operation"]
+    broker.output_of(*allow, "describe,alter,describe-configs,alter-configs", "--cluster")
+    broker.output_of(*allow, "describe,describe-configs,alter-configs", "--topic", "*")
+    rebalancer = host.play(ClientPod(release, "rebalancer"))
+    wait_for("a decision", lambda: "nothing needs to move" in rebalancer.process.log(), START_TIMEOUT)
+    assert rebalancer.stop() == 0
 
 
 def install_on_control_plane(sandbox):
@@ -520,6 +590,109 @@ def test_kubernetes_places_the_pods_and_stops_only_one_at_a_time(sandbox):
     assert script.wait(START_TIMEOUT) == 0, script.log()
 
 
+def create_node(kubernetes, name, zone, **labels):
+    """Creates a Kubernetes node that is ready, with two drives and a volume for a controller."""
+    labels |= {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone}
+    status = {"capacity": {"cpu": "16", "memory": "64Gi", "pods": "10"}}
+    kubernetes.create("Node", name, labels, status=status | {"conditions": [{"type": "Ready", "status": "True"}]})
+    for path, size in {"/mnt/drive-1": "100Gi", "/mnt/drive-2": "100Gi", "/mnt/metadata": "10Gi"}.items():
+        kubernetes.create_local_volume(name, path, size)
+
+
+def install_on_local_volumes(sandbox, values):
+    kubernetes = ControlPlane(sandbox, NAMESPACE)
+    kubernetes.create("Namespace", NAMESPACE, {"pod-security.kubernetes.io/enforce": "restricted"})
+    for zone in "abc":
+        create_node(kubernetes, f"node-{zone}", f"zone-{zone}")
+    storage = ["--set", "brokers.storage.className=local,controllers.storage.className=local"]
+    command = ["helm", "install", "sakia", CHART, *storage, "--values", "-"]
+    return kubernetes, output_of(*command, input=json.dumps(values), env=kubernetes.environment)
+
+
+def nodes_of_pods(kubernetes):
+    return {name: pod["spec"].get("nodeName") for name, pod in kubernetes.pods().items()}
+
+
+@pytest.mark.full
+def test_kubernetes_accepts_all_features_and_keeps_brokers_apart(sandbox):
+    values = ALL_FEATURES | {
+        "listeners": {"external": "PLAINTEXT"},
+        "zones": [{"name": "zone-a", "number": 1, "brokers": 2, "controllers": 1}],
+        "brokers": {"storage": {"drives": 1}},
+    }
+    kubernetes, notes = install_on_local_volumes(sandbox, values)
+    assert "listeners.external does not authenticate" in notes and "listeners.external is not encrypted" in notes
+    create_node(kubernetes, "node-elsewhere", "zone-d")
+
+    # The first node has the CPUs and the drives for both brokers.
+    def check_one_broker_is_kept_away():
+        conditions = [one for pod in kubernetes.pods().values() for one in pod["status"].get("conditions", [])]
+        assert any("didn't match pod anti-affinity" in one.get("message", "") for one in conditions)
+
+    eventually(check_one_broker_is_kept_away, START_TIMEOUT)
+    create_node(kubernetes, "node-a2", "zone-a")
+
+    def check_placement():
+        brokers = {node for name, node in nodes_of_pods(kubernetes).items() if "broker" in name}
+        installers = kubernetes.kubectl("-n", "kube-system", "get", "pods", "-o", "jsonpath={.items[*].spec.nodeName}")
+        assert brokers == set(installers.split()) == {"node-a", "node-a2"}
+
+    eventually(check_placement, START_TIMEOUT)
+
+
+@pytest.mark.full
+def test_replace_script_deletes_claims_only_if_their_node_is_gone_and_the_cluster_can_spare_them(sandbox):
+    require_program("jq", "apt-get install jq")
+    kubernetes, _ = install_on_local_volumes(sandbox, {"brokers": {"storage": {"drives": 2}}})
+    wait_for("all pods to be scheduled", lambda: sum(map(bool, nodes_of_pods(kubernetes).values())) == 6, START_TIMEOUT)
+    for name in kubernetes.pods():
+        kubernetes.set_ready(name)
+    volumes = kubernetes.volumes()
+    broker, controller = "sakia-broker-zone3-300", "sakia-controller-zone3-30"
+
+    # Without a kubelet, `kubectl exec` cannot work, so this wrapper prints the health report from a file.
+    wrapper, report = sandbox.path / "kubectl", sandbox.path / "health.json"
+    wrapper.write_text(f'#!/bin/sh\n[ "$3" = exec ] && cat {report} && exit 3\nexec {shutil.which("kubectl")} "$@"\n')
+    wrapper.chmod(0o755)
+    variables = {**kubernetes.environment, "PATH": f"{sandbox.path}:{os.environ['PATH']}"}
+    down = {"fenced_brokers": ["broker 300"], "lagging_voters": ["controller 30"], "under_min_isr_partitions": ["a-0"]}
+
+    def replace(pod, findings):
+        listed = [{"check": check, "affected": affected} for check, affected in (findings or {}).items()]
+        report.write_text(json.dumps({"findings": listed} if findings else {"error": "authentication failed"}))
+        command = [PACKAGES / "helm" / "replace.sh", NAMESPACE, "sakia", pod]
+        return sandbox.spawn(f"replace-{uuid.uuid4()}", command, variables)
+
+    def assert_refuses(pod, findings, reason):
+        script = replace(pod, findings)
+        assert script.wait(START_TIMEOUT) == 1 and reason in script.log(), script.log()
+        assert not any("deletionTimestamp" in claim["metadata"] for claim in kubernetes.all("pvc").values())
+        assert kubernetes.volumes() == volumes
+
+    assert_refuses(broker, down, "node-c is alive")
+    not_ready = {"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
+    kubernetes.kubectl("patch", "node", "node-c", "--subresource", "status", "--patch", json.dumps(not_ready))
+    assert_refuses(broker, down, "node-c may come back")
+    kubernetes.kubectl("delete", "node", "node-c")
+    assert_refuses(broker, None, "authentication failed")
+    assert_refuses(broker, down | {"fenced_brokers": ["broker 200"]}, "does not report broker 300 as down")
+    assert_refuses(broker, down | {"offline_partitions": ["orders-7"]}, "offline_partitions: orders-7")
+    assert_refuses(controller, down | {"lagging_voters": ["controller 300"]}, "does not report controller 30 as down")
+    assert_refuses(controller, down | {"no_controller": ["timed out"]}, "no_controller")
+
+    # Kubernetes has removed the broker's pod and created another one, but has not got to the controller's yet.
+    create_node(kubernetes, "node-c2", "zone-c")
+    kubernetes.finish_deletion(broker)
+    wait_for("the broker's next pod", lambda: broker in kubernetes.pods(), START_TIMEOUT)
+    for pod in (broker, controller):
+        script = replace(pod, down)
+        wait_for(f"{pod} to move", lambda pod=pod: nodes_of_pods(kubernetes).get(pod) == "node-c2", START_TIMEOUT)
+        kubernetes.set_ready(pod)
+        assert script.wait(START_TIMEOUT) == 0, script.log()
+    changed = {claim for claim, volume in kubernetes.volumes().items() if volume != volumes[claim]}
+    assert changed == {f"data-{broker}", f"data-2-{broker}", f"data-{controller}"}
+
+
 @pytest.mark.full
 def test_debian_package_passes_lintian(artifact):
     require_program("lintian", "apt-get install lintian")
@@ -557,7 +730,8 @@ def test_debian_package_runs_under_systemd_and_never_deletes_data(sandbox, artif
 
     install()
     assert unit("ActiveState") == "inactive" and unit("UnitFileState", "sakia-console") == "disabled"
-    units = ["sakia.service", "sakia-controller.service", "sakia-console.service"]
+    assert unit("UnitFileState", "sakia-rebalancer") == "disabled"
+    units = ["sakia.service", "sakia-controller.service", "sakia-console.service", "sakia-rebalancer.service"]
     verified = machine.run("systemd-analyze", "verify", *units)
     assert verified.returncode == 0 and "sakia" not in verified.stderr, verified.stderr
     machine.output_of("systemd-analyze", "security", "--threshold=20", *units)
@@ -577,6 +751,10 @@ def test_debian_package_runs_under_systemd_and_never_deletes_data(sandbox, artif
     wait_for("the console to list the topic", lambda: "orders" in machine.run(*topics).stdout, START_TIMEOUT)
     assert machine.output_of("ls", f"/proc/{unit('MainPID', 'sakia-console')}/root/etc/sakia") == "console.properties\n"
 
+    machine.output_of("systemctl", "enable", "--now", "sakia-rebalancer")
+    decisions = ["journalctl", "--unit", "sakia-rebalancer"]
+    wait_for("a decision", lambda: "throughput is still being" in machine.output_of(*decisions), START_TIMEOUT)
+
     # dpkg treats the installation of the same version as an upgrade.
     assert "systemctl restart sakia" in install()
     assert unit("MainPID") == pid and "shard.cpus=0" in machine.output_of("cat", "/etc/sakia/server.properties")
@@ -584,7 +762,7 @@ def test_debian_package_runs_under_systemd_and_never_deletes_data(sandbox, artif
     wait_for("a restart after the crash", lambda: unit("NRestarts") == "1", START_TIMEOUT)
 
     machine.output_of("dpkg", "--purge", "sakia")
-    assert unit("MainPID") == unit("MainPID", "sakia-console") == "0"
+    assert unit("MainPID") == unit("MainPID", "sakia-console") == unit("MainPID", "sakia-rebalancer") == "0"
     assert not machine.succeeds("test", "-e", "/etc/sakia")
     install()
     start("sakia")

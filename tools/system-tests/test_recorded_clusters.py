@@ -74,5 +74,6 @@ def test_cluster_is_restored_from_the_recorded_bucket(cluster):
     cluster.start_all()
     expected = recorded_contents(cluster)
     del expected["members"]
-    expected["logs"] = {name: log for name, log in expected["logs"].items() if "-tiered-" in name or "-object-" in name}
+    kinds = ("-tiered-", "-object-", "compacted-")
+    expected["logs"] = {name: log for name, log in expected["logs"].items() if any(kind in name for kind in kinds)}
     assert_serves(cluster, expected)

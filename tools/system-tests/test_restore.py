@@ -5,9 +5,10 @@ import shutil
 import pytest
 from confluent_kafka import TopicPartition
 
-from support.cluster import CommandError, EmbeddedBucketCluster, run_binary, s3_url
+from support.cluster import CommandError, run_binary, s3_url
 from support.confluent import open_consumer, poll_until
 from support.protocol import errors
+from support.restore import TwoBrokerCluster, lose_all_disks, restore
 from support.scale import scaled
 from support.three_zones import ThreeZoneCluster
 from support.tiered_cluster import METADATA_TOPIC, TieredCluster
@@ -25,35 +26,6 @@ CONFIG = {
 }
 TIERED = {"remote.storage.enable": "true", "internal.segment.bytes": 50_000, "local.retention.bytes": 1}
 OBJECT_ACK = {**TIERED, "remote.wal.ack": "object"}
-
-
-class TwoBrokerCluster(EmbeddedBucketCluster):
-    def node_config(self, node):
-        return {
-            "remote.log.storage.system.enable": "true",
-            "remote.log.storage.url": s3_url(self.base_port, "tier"),
-            "remote.log.metadata.topic.num.partitions": 1,
-            "remote.log.metadata.topic.replication.factor": 2,
-            **super().node_config(node),
-        }
-
-
-def lose_all_disks(cluster):
-    nodes = (*cluster.brokers, *cluster.controllers)
-    for node in nodes:
-        cluster.processes[node].popen.kill()
-    for node in nodes:
-        cluster.kill(node)
-        shutil.rmtree(cluster.log_dir(node))
-
-
-def restore(cluster, controller, *options, changes=None):
-    """Runs the restore with a controller's config, which has no bucket URLs."""
-    config = {**cluster.node_config(controller), **(changes or {})}
-    urls = ["--wal-url", config["remote.wal.storage.url"], "--tiered-url", config["remote.log.storage.url"]]
-    config = {key: value for key, value in config.items() if "remote." not in key}
-    path = cluster.sandbox.write_properties(f"restore-{controller}", config)
-    return cluster.cli("cluster", "restore", "--config", path, "--yes", *urls, *options)
 
 
 def assert_mistakes_are_rejected(cluster):

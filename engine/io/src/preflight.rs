@@ -139,10 +139,11 @@ pub fn write_remedy(error: &io::Error, dir: &Path) -> String {
 fn remedy(code: Option<i32>, file_bytes_max: Option<u64>, dir: &Path) -> String {
     let dir = dir.display();
     match (code, file_bytes_max) {
-        (Some(libc::ENOSPC), _) => format!(
-            ": the file system of {dir} is full; free or add space (lower log.retention.ms or \
-                 log.retention.bytes to use less), then restart the broker"
-        ),
+        (Some(libc::ENOSPC), _) => {
+            format!(
+                ": the file system of {dir} is full; move other files off it or enlarge it, then restart the broker"
+            )
+        }
         (Some(libc::EDQUOT), _) => {
             format!(": the disk quota of {dir} is exceeded; raise it, then restart the broker")
         }

@@ -9,36 +9,52 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use sakia_io::{TaskPriority, fs, random_u64, spawn};
+use sakia_io::{OneshotReceiver, TaskPriority, fs, oneshot, random_u64, spawn};
 
 use crate::files::remove_if_exists;
 
 pub(crate) const DELETE_SUFFIX: &str = "-delete";
 
+/// A deletion that continues in the background, whether or not this handle is kept.
+#[derive(Default)]
+pub(crate) struct PendingDeletion(Option<OneshotReceiver<()>>);
+
+impl PendingDeletion {
+    /// Waits until the disk space has been freed, or the deletion has failed.
+    pub(crate) async fn wait(self) {
+        if let Some(ended) = self.0 {
+            ended.await;
+        }
+    }
+}
+
 /// Removes a directory whose name ends in [`DELETE_SUFFIX`].
-pub(crate) fn remove_in_background(dir: PathBuf) {
+pub(crate) fn remove_in_background(dir: PathBuf) -> PendingDeletion {
+    let (sender, ended) = oneshot();
     spawn(TaskPriority::Background, async move {
         if let Err(error) = fs::remove_dir_all(&dir).await {
             tracing::warn!(dir = %dir.display(), %error, "failed to delete a directory; the next start will delete it");
         }
+        let _ = sender.send(());
     })
     .detach();
+    PendingDeletion(Some(ended))
 }
 
 /// Takes files out of the partition directory `dir`, in order, and deletes them in the background. Missing files are
 /// ignored. As with an unlink, the change is durable once the caller has synced `dir`.
-pub(crate) async fn delete_files(dir: &Path, files: &[PathBuf]) -> io::Result<()> {
+pub(crate) async fn delete_files(dir: &Path, files: &[PathBuf]) -> io::Result<PendingDeletion> {
     if files.is_empty() {
-        return Ok(());
+        return Ok(PendingDeletion::default());
     }
     let deleted = dir.with_file_name(format!("segments.{:016x}{DELETE_SUFFIX}", random_u64()));
     let moved = match fs::create_dir_all(&deleted).await {
         Ok(()) => {
             let moved = move_files(files, &deleted).await;
-            remove_in_background(deleted);
-            moved
+            let deletion = remove_in_background(deleted);
+            moved.map(|()| deletion)
         }
-        failed => failed,
+        Err(error) => Err(error),
     };
     if !moved.as_ref().is_err_and(fs::is_disk_full) {
         return moved;
@@ -47,7 +63,7 @@ pub(crate) async fn delete_files(dir: &Path, files: &[PathBuf]) -> io::Result<()
     for file in files {
         remove_if_exists(file).await?;
     }
-    Ok(())
+    Ok(PendingDeletion::default())
 }
 
 async fn move_files(files: &[PathBuf], to: &Path) -> io::Result<()> {

@@ -52,7 +52,7 @@ pub use error::{AppendError, LogError, ReplicaAppendError, is_resource_exhausted
 pub use future_log::{CopyStep, FutureLog, SwitchError};
 pub use health::LogListener;
 pub use journal::{Journal, JournalRegistry};
-pub use log::{AppendKind, DetachedLog, GapPolicy, Log, LogAppendInfo, LogReset, LogResources};
+pub use log::{AppendKind, DetachedLog, EvictableSegment, GapPolicy, Log, LogAppendInfo, LogReset, LogResources};
 pub use metrics::LogMetrics;
 pub use producers::txn_index::AbortedTxn;
 pub use producers::{AppendOrigin, ProducerBudget, ProducerMemory, has_transactional_batch, snapshot, txn_index};

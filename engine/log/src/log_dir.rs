@@ -135,7 +135,9 @@ impl LogDir {
             fs::remove_dir_all(&dir).await?;
         }
         journal::replay(path, if same_mount { ShutdownKind::Killed } else { ShutdownKind::Crashed }).await?;
-        deleted.into_iter().for_each(remove_in_background);
+        for dir in deleted {
+            remove_in_background(dir);
+        }
         if !same_boot && let Some(boot) = &boot {
             boot.write(path).await?;
         }

@@ -12,10 +12,12 @@
 //! | `checks` | After all faults are healed, no record is lost, duplicated or reordered. |
 //! | `txn_checker` | Transactions are atomic and end, and aborted ones are never read. |
 //! | `compaction_checker` | Compaction keeps the last record of each key, and removes the others. |
+//! | `backup_checker` | So does the backup of a compacted log. |
 //!
 //! `lost_records` decides which records a disk may be missing after a fault. `coverage` reports which checks and rules
 //! a run has reached.
 
+pub mod backup_checker;
 pub mod checks;
 pub mod compaction_checker;
 pub mod coverage;

@@ -201,11 +201,15 @@ impl Scenario {
         self
     }
 
-    /// Enables backups in a third of the scenarios, which makes first WAL epochs wait for them (R28).
+    /// Enables backups in a third of the scenarios, which makes first WAL epochs wait for them (R28). Half of those
+    /// with a compacted topic get frequent ones, so that they overlap with compaction and with the faults.
     pub fn with_random_backups(mut self, seed: u64) -> Self {
         let random = &mut Random::seeded(seed ^ BACKUP_STREAM);
         if random.ratio(1, 3) {
             self.spec.configs.push(("backup.interval.ms", random.pick(&["1000", "30000"]).to_string()));
+        }
+        if self.topics.iter().any(|topic| topic.name == "compacted") && random.ratio(1, 2) {
+            self.spec.configs.push(("backup.interval.ms", "200".to_owned()));
         }
         self
     }

@@ -13,6 +13,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_store::simulated::Availability;
 use tracing::info;
 
+use crate::checkers::backup_checker;
 use crate::checkers::checks;
 use crate::checkers::compaction_checker;
 use crate::checkers::coverage;
@@ -142,6 +143,10 @@ pub enum Fault {
     SlowDisk(usize, Duration),
     /// Makes the broker's deletion of each file of more than one block take this long. No client may notice.
     SlowDeletions(usize, Duration),
+    /// Leaves so little of the broker's disk free that it evicts tiered segments. No client may notice.
+    LowSpace(usize),
+    /// Leaves no space at all on the broker's disk, until the broker releases its reserve.
+    FullDisk(usize),
     /// Fails the broker's next write to a log segment.
     FailWrite(usize),
     FailSync(usize),
@@ -152,7 +157,7 @@ pub enum Fault {
 impl Fault {
     /// Returns whether a partition may stop acknowledging writes for a while because of this fault.
     fn can_pause_writes(&self) -> bool {
-        !matches!(self, Self::SlowDeletions(..) | Self::ClockJump(..) | Self::ClockDrift(..))
+        !matches!(self, Self::SlowDeletions(..) | Self::LowSpace(_) | Self::ClockJump(..) | Self::ClockDrift(..))
     }
 
     /// Returns whether a broker may have to repeat successful requests to a bucket because of this fault.
@@ -382,6 +387,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     }
     checks::finish(&mut run.cluster, &run.history, &run.consumers);
     run.check_requests(scenario);
+    backup_checker::check(&run.cluster, &run.history, &run.compacted);
     if scenario.steps.iter().any(|(_, step)| matches!(step, Step::ChangeQuorum(_))) {
         quorum_changes::check(&run.cluster);
     }
@@ -886,6 +892,15 @@ impl Simulation {
             Fault::SlowBucket(by) => cluster.bucket.change_faults(|f| f.extra_latency = *by),
             Fault::SlowDisk(number, by) => cluster.brokers[*number].machine.disk().slow(*by),
             Fault::SlowDeletions(number, by) => cluster.brokers[*number].machine.disk().slow_deletions(*by),
+            Fault::LowSpace(number) => {
+                // The reserve takes a gigabyte, so this leaves far more space than a run writes.
+                let disk = cluster.brokers[*number].machine.disk();
+                disk.set_capacity(disk.used_bytes().max(1 << 30) / 10 * 11);
+            }
+            Fault::FullDisk(number) => {
+                let disk = cluster.brokers[*number].machine.disk();
+                disk.set_capacity(disk.used_bytes());
+            }
             Fault::FailWrite(number) => {
                 let files = if number.is_multiple_of(2) { ".journal" } else { ".log" };
                 cluster.brokers[*number].machine.disk().fail_writes(DiskFault::next().on(files));
@@ -947,7 +962,8 @@ impl Simulation {
             Fault::SlowBucket(_) => cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO),
             Fault::SlowDisk(number, _) => cluster.brokers[*number].machine.disk().slow(Duration::ZERO),
             Fault::SlowDeletions(number, _) => cluster.brokers[*number].machine.disk().slow_deletions(Duration::ZERO),
-            Fault::FailWrite(number) | Fault::FailSync(number) => {
+            Fault::LowSpace(number) => cluster.brokers[*number].machine.disk().set_capacity(1 << 40),
+            Fault::FailWrite(number) | Fault::FailSync(number) | Fault::FullDisk(number) => {
                 cluster.brokers[*number].machine.disk().heal();
                 cluster.start_missing();
                 self.on_broker_exit(*number, Crash::Kill);

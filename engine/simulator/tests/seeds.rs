@@ -121,6 +121,7 @@ pub fn run(seed: u64) -> u64 {
             let scenario = scenario.with_random_greedy_clients(seed).with_random_zone_loss(seed);
             let scenario = scenario.with_random_takeovers(seed).with_random_relays(seed);
             let scenario = scenario.with_random_slow_lookups(seed).with_random_store(seed);
+            let scenario = scenario.with_random_disk_pressure(seed);
             // These depend on the faults above, and add topics that would not survive a power outage.
             if scenario.has_power_outage() || scenario.has_takeovers() {
                 return scenario;

@@ -4,7 +4,7 @@ mod bundle;
 mod elect;
 mod features;
 pub(crate) mod health;
-mod placement;
+pub(crate) mod placement;
 pub(crate) mod quorum;
 pub(crate) mod redact;
 mod restore;
@@ -32,7 +32,9 @@ Examples:
   # Show the plan.
   sakia cluster rebalance --dry-run
   # Carry it out with at most 50 MB/s per broker.
-  sakia cluster rebalance --throttle 50MB";
+  sakia cluster rebalance --throttle 50MB
+  # Keep running, and deal with dead and new brokers, filling disks and uneven throughput.
+  sakia cluster rebalance --watch";
 
 #[derive(Subcommand)]
 pub enum ClusterCommand {
@@ -48,9 +50,9 @@ pub enum ClusterCommand {
     Elect(elect::ElectArgs),
     /// Save the state of the cluster in an archive for troubleshooting, without secrets or records
     Bundle(bundle::BundleArgs),
-    /// Even out bytes and leaders over the brokers, for example after adding one
+    /// Even out bytes and leaders over the brokers, or keep the cluster balanced with --watch
     #[command(after_help = REBALANCE_EXAMPLES)]
-    Rebalance(crate::rebalance::RebalanceArgs),
+    Rebalance(crate::rebalance::ClusterRebalanceArgs),
     /// List or cancel the reassignments in progress
     Reassignments(crate::rebalance::ReassignmentsArgs),
     /// Show the load of each shard of each broker

@@ -320,6 +320,14 @@ impl Client {
         self.describe_configs(RESOURCE_BROKER, &node_id.to_string(), keys, &format!("configs of broker {node_id}"))
     }
 
+    /// Returns the values of those `keys` that are set as defaults for all brokers.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected, for example with `CLUSTER_AUTHORIZATION_FAILED`.
+    pub fn default_broker_configs(&mut self, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
+        self.describe_configs(RESOURCE_BROKER, "", keys, "default configs of the brokers")
+    }
+
     /// Returns the effective values of those `keys` that a topic has.
     ///
     /// # Errors
@@ -478,6 +486,22 @@ impl Client {
         &mut self,
         reassignments: &[NewReassignment],
     ) -> Result<Vec<Result<(), ClientError>>, ClientError> {
+        self.reassign(reassignments, true)
+    }
+
+    /// Like [`Self::alter_partition_reassignments`], but the controller rejects a change of the replication factor.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected as a whole. The error of a single partition is in its result.
+    pub fn move_replicas(&mut self, moves: &[NewReassignment]) -> Result<Vec<Result<(), ClientError>>, ClientError> {
+        self.reassign(moves, false)
+    }
+
+    fn reassign(
+        &mut self,
+        reassignments: &[NewReassignment],
+        allow_replication_factor_change: bool,
+    ) -> Result<Vec<Result<(), ClientError>>, ClientError> {
         let mut by_topic: BTreeMap<&str, Vec<ReassignablePartition>> = BTreeMap::new();
         for NewReassignment { topic, partition, replicas } in reassignments {
             let entry = ReassignablePartition { partition_index: *partition, replicas: replicas.clone() };
@@ -486,7 +510,7 @@ impl Client {
         let topics = by_topic.into_iter().map(|(name, partitions)| ReassignableTopic { name: name.into(), partitions });
         let request = AlterPartitionReassignmentsRequest {
             timeout_ms: BROKER_TIMEOUT_MS,
-            allow_replication_factor_change: true,
+            allow_replication_factor_change,
             topics: topics.collect(),
         };
         let response = self.on_controller(|client| {

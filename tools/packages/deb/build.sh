@@ -24,8 +24,8 @@ units=$root/lib/systemd/system
 doc=$root/usr/share/doc/sakia
 
 install -D "$binary" "$root/usr/bin/sakia"
-install -D -m 644 -t "$root/etc/sakia" "$here"/{server,console}.properties
-install -D -m 644 -t "$units" "$here"/{sakia,sakia-console}.service
+install -D -m 644 -t "$root/etc/sakia" "$here"/{server,console,rebalancer}.properties
+install -D -m 644 -t "$units" "$here"/{sakia,sakia-console,sakia-rebalancer}.service
 
 # The unit for a controller in its own process differs from sakia.service only in its files.
 sed -e 's/^Description=.*/Description=Sakia controller/' \
@@ -72,7 +72,7 @@ Description: Kafka-protocol broker that replicates through an object store
  This package contains the broker, the controller, the web console, the
  command-line tools and the systemd units.
 EOF
-printf '%s\n' /etc/sakia/{server,console}.properties > "$root/DEBIAN/conffiles"
+printf '%s\n' /etc/sakia/{server,console,rebalancer}.properties > "$root/DEBIAN/conffiles"
 (cd "$root" && find lib usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum > DEBIAN/md5sums)
 
 # GitHub would rename a file with a tilde.

@@ -57,7 +57,7 @@ cp "$contents/THIRD-PARTY-LICENSES.txt" "$files/$name.licenses.txt"
 echo "Packaging the tarball, the Debian package and the chart"
 cp "$repository/LICENSE" "$contents"
 cp -r --dereference "$packages"/{docker,grafana,prometheus} "$contents/packages"
-cp "$packages"/helm/{restart.sh,secure-values.yaml} "$contents/packages/helm"
+cp "$packages"/helm/{replace.sh,restart.sh,secure-values.yaml} "$contents/packages/helm"
 tar --create --gzip --file "$files/$name.tar.gz" --sort name --owner root:0 --group root:0 -C "$work" "sakia-$version"
 "$packages/deb/build.sh" "$contents" "$files"
 helm package --version "$version" --app-version "$version" --destination "$files" "$packages/helm/sakia" > /dev/null

@@ -163,7 +163,30 @@ def overview():
             by_node("Memory", "Resident memory.", "bytes", "process_resident_memory_bytes"),
             by_node("Open files", "Files and sockets.", "short", "process_open_fds"),
         ],
+        [
+            group_lag("Consumer lag in time", "The age of the oldest record that is not committed.", "s", "seconds"),
+            group_lag("Consumer lag in offsets", "Offsets that are not committed.", "short", "offsets"),
+            by_node(
+                "Groups without lag series",
+                "Pairs of a group and a topic that are omitted, because their shard has too many.",
+                "short",
+                "sakia_group_lag_omitted_series",
+            ),
+            chart(
+                "Limits",
+                "The use of the ten limits that are closest to being reached, on the node where it is highest.",
+                "percentunit",
+                {"{{setting}}": f"topk(10, max by (setting) ({nodes('sakia_limit_usage_ratio')}))"},
+            ),
+        ],
     ]
+
+
+def group_lag(title, description, unit, suffix):
+    """Two brokers briefly export the same group when its coordinator moves."""
+    query = f"topk(10, max by (group, topic) ({cluster(f'sakia_group_lag_{suffix}')}))"
+    description += " It shows the ten highest values."
+    return chart(title, description, unit, {"{{group}} in {{topic}}": query}, missing="No groups")
 
 
 def by_node(title, description, unit, metric):
@@ -288,6 +311,8 @@ def shards():
         [
             counter("Busy", "Near 100%, a shard is saturated.", "percentunit", "time_seconds_total", 'state="busy"'),
             counter("CPU time", "Well below busy, a shard waits for a CPU.", "percentunit", "cpu_seconds_total"),
+            counter("Waiting for a CPU", "Other threads or a CPU limit.", "percentunit", "cpu_wait_seconds_total"),
+            gauge("Starved", "1 while the waits for a CPU are long enough to delay requests.", "starved"),
         ],
         [
             counter("Received", "Requests on the shard's connections.", "Bps", "received_bytes_total"),
@@ -313,6 +338,36 @@ def shards():
                 {"{{pool}}": total(nodes("sakia_shard_memory_bytes"), "pool")},
                 stacked=True,
             ),
+        ],
+    ]
+
+
+def disks():
+    legend = "{{instance}} {{log_dir}}"
+    free, size = nodes("sakia_log_dir_free_bytes"), nodes("sakia_log_dir_size_bytes")
+
+    def drive_rate(metric):
+        return rate(f"sakia_drive_{metric}_total", by="instance, log_dir, operation")
+
+    def drive(title, description, unit, query):
+        return chart(title, description, unit, {legend + " {{operation}}": query}, missing="No block device")
+
+    latency = f"{drive_rate('request_seconds')} / {drive_rate('requests')}"
+    return [
+        [
+            chart("Free share", "Eviction begins below 15%.", "percentunit", {legend: f"{free} / {size}"}),
+            chart("Free space", "On the file system of each log directory.", "bytes", {legend: free}),
+            chart(
+                "Evicted",
+                "Local copies of tiered segments that were deleted early to free space.",
+                "Bps",
+                {"{{instance}}": rate("sakia_log_evicted_bytes_total", by="instance")},
+            ),
+        ],
+        [
+            drive("Drive latency", "The mean time of a request, including the kernel's queue.", "s", latency),
+            drive("Drive throughput", "Of all processes that use the drive.", "Bps", drive_rate("bytes")),
+            drive("Drive requests", "Of all processes that use the drive.", "iops", drive_rate("requests")),
         ],
     ]
 
@@ -359,6 +414,7 @@ def files():
         "overview": ("Overview", overview()),
         "remote-wal": ("Remote WAL and cost", remote_wal()),
         "shards": ("Shards", shards()),
+        "disks": ("Disks", disks()),
     }
     return {
         f"{name}.json": json.dumps(dashboard(name, title, rows), indent=2) + "\n"

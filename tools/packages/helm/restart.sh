@@ -34,7 +34,7 @@ is_ready() {
 }
 
 wait_until_healthy() {
-    local nodes=$release,app.kubernetes.io/component!=console broker
+    local nodes="$release,app.kubernetes.io/component in (broker,controller)" broker
     kube wait pods -l "$nodes" --for condition=Ready --timeout "$timeout" > /dev/null
     broker=$(kube get pods -l "$release,app.kubernetes.io/component=broker" -o 'jsonpath={.items[0].metadata.name}')
     kube exec "$broker" -c sakia -- sakia cluster health --wait --timeout "$timeout" "${health_options[@]}"

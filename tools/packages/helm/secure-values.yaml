@@ -1,5 +1,5 @@
 # Values for a cluster in which nodes authenticate with a certificate and clients with SCRAM, and ACLs are enforced.
-# docs/INSTALL.md describes the four Secrets that it needs.
+# docs/INSTALL.md describes the Secrets that it needs.
 
 secrets: [sakia-tls, sakia-admin, sakia-console]
 http:
@@ -9,6 +9,7 @@ listeners:
   client: SASL_SSL
   internal: SSL
   controller: SSL
+  external: SASL_SSL
 
 config:
   ssl.keystore.type: PEM
@@ -45,3 +46,13 @@ console:
     console.ssl.keystore.type: PEM
     console.ssl.keystore.key: ${dir:/etc/sakia/secrets/sakia-console:tls.key}
     console.ssl.keystore.certificate.chain: ${dir:/etc/sakia/secrets/sakia-console:tls.crt}
+
+# These values apply only with `rebalancer.enabled`.
+rebalancer:
+  secrets: [sakia-rebalancer]
+  config:
+    ssl.truststore.type: PEM
+    ssl.truststore.location: /etc/sakia/secrets/sakia-rebalancer/ca.crt
+    sasl.mechanism: SCRAM-SHA-512
+    sasl.username: rebalancer
+    sasl.password: ${dir:/etc/sakia/secrets/sakia-rebalancer:password}

@@ -150,6 +150,71 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: sakia_log_dir_free_bytes{job="sakia",instance="a",log_dir="/d"}
+        values: 9x99
+      - series: sakia_log_dir_size_bytes{job="sakia",instance="a",log_dir="/d"}
+        values: 100x99
+      - series: sakia_log_dir_free_bytes{job="sakia-healthy",instance="a",log_dir="/d"}
+        values: 14x99
+      - series: sakia_log_dir_size_bytes{job="sakia-healthy",instance="a",log_dir="/d"}
+        values: 100x99
+    alert_rule_test:
+      - alertname: SakiaLogDirectoryFilling
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: sakia, instance: a, log_dir: /d}
+            exp_annotations:
+              summary: /d of a has less than 10% of its space free.
+              runbook: docs/operations/alerts.md#sakialogdirectoryfilling
+
+  - interval: 1m
+    input_series:
+      - series: sakia_drive_request_seconds_total{job="sakia",instance="a",log_dir="/d",device="sda",operation="write"}
+        values: 0+200x99
+      - series: sakia_drive_requests_total{job="sakia",instance="a",log_dir="/d",device="sda",operation="write"}
+        values: 0+1000x99
+      - series: sakia_drive_request_seconds_total{job="sakia-healthy",instance="a",device="sda",operation="write"}
+        values: 0+200x99
+      - series: sakia_drive_requests_total{job="sakia-healthy",instance="a",device="sda",operation="write"}
+        values: 0+100000x99
+      - series: sakia_drive_request_seconds_total{job="sakia-healthy",instance="a",device="sda",operation="read"}
+        values: 5x99
+      - series: sakia_drive_requests_total{job="sakia-healthy",instance="a",device="sda",operation="read"}
+        values: 5x99
+    alert_rule_test:
+      - alertname: SakiaDriveSlow
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: sakia, instance: a, log_dir: /d}
+            exp_annotations:
+              summary: The drive of /d on a takes over 100 ms per request.
+              runbook: docs/operations/alerts.md#sakiadriveslow
+
+  - interval: 1m
+    input_series:
+      - series: sakia_drive_requests_in_flight{job="sakia",instance="a",log_dir="/d",device="sda"}
+        values: 3x99
+      - series: sakia_drive_bytes_total{job="sakia",instance="a",log_dir="/d",device="sda",operation="write"}
+        values: 500x99
+      - series: sakia_drive_requests_in_flight{job="sakia-healthy",instance="a",log_dir="/d",device="sda"}
+        values: 3x99
+      - series: sakia_drive_bytes_total{job="sakia-healthy",instance="a",log_dir="/d",device="sda",operation="write"}
+        values: 0+500x99
+      - series: sakia_drive_requests_in_flight{job="sakia-healthy",instance="a",device="idle"}
+        values: 0x99
+      - series: sakia_drive_bytes_total{job="sakia-healthy",instance="a",device="idle",operation="write"}
+        values: 500x99
+    alert_rule_test:
+      - alertname: SakiaDriveStalled
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: sakia, instance: a, log_dir: /d, device: sda}
+            exp_annotations:
+              summary: The drive of /d on a completes no requests.
+              runbook: docs/operations/alerts.md#sakiadrivestalled
+
+  - interval: 1m
+    input_series:
       - {series: 'kafka_log_logcleanermanager_uncleanable_partitions_count{job="sakia",instance="a"}', values: 1x99}
       - series: kafka_log_logcleanermanager_uncleanable_partitions_count{job="sakia-healthy",instance="a"}
         values: 0x99
@@ -277,6 +342,53 @@ tests:
             exp_annotations:
               summary: Shard 0 of a is more than 90% busy.
               runbook: docs/operations/alerts.md#sakiashardsaturated
+
+  - interval: 1m
+    input_series:
+      - series: sakia_shard_starved{job="sakia",instance="a",shard="0"}
+        values: 1x92 0 1x6
+      - series: sakia_shard_starved{job="sakia-healthy",instance="a",shard="0"}
+        values: 0x93 1x1 0x4
+    alert_rule_test:
+      - alertname: SakiaShardStarved
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: sakia, instance: a, shard: "0"}
+            exp_annotations:
+              summary: Shard 0 of a is starved of CPU time.
+              runbook: docs/operations/alerts.md#sakiashardstarved
+
+  - interval: 1m
+    input_series:
+      - series: sakia_group_lag_seconds{job="sakia",instance="a",group="g",topic="t"}
+        values: 0+60x89 stale
+      - series: sakia_group_lag_seconds{job="sakia",instance="b",group="g",topic="t"}
+        values: _x91 5460+60x8
+      - series: sakia_group_lag_seconds{job="sakia-healthy",instance="a",group="g",topic="t"}
+        values: 30x99
+    alert_rule_test:
+      - alertname: SakiaConsumerLagging
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: sakia, group: g, topic: t}
+            exp_annotations:
+              summary: The group g is more than 15 minutes behind in t.
+              runbook: docs/operations/alerts.md#sakiaconsumerlagging
+
+  - interval: 1m
+    input_series:
+      - series: sakia_limit_usage_ratio{job="sakia",instance="a",setting="max.connections"}
+        values: 0.8x99
+      - series: sakia_limit_usage_ratio{job="sakia-healthy",instance="a",setting="max.connections"}
+        values: 0.79x80 1 0.5x6 1x1 0.5x2 1 0.5x4
+    alert_rule_test:
+      - alertname: SakiaLimitAlmostReached
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: sakia, instance: a, setting: max.connections}
+            exp_annotations:
+              summary: a uses at least 80% of max.connections.
+              runbook: docs/operations/alerts.md#sakialimitalmostreached
 
   - interval: 1m
     input_series:

@@ -7,6 +7,7 @@ mod bucket;
 mod completion;
 mod console;
 mod dev;
+mod drive_metrics;
 mod help;
 mod listeners;
 mod logging;
@@ -14,6 +15,7 @@ mod pinning;
 mod process_metrics;
 mod reference;
 mod server;
+mod starvation;
 
 use std::process::ExitCode;
 

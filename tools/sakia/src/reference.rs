@@ -4,7 +4,8 @@ use sakia_cli::error::CliError;
 use sakia_cli::{OutputArgs, output};
 use serde_json::{Map, Value};
 
-use crate::process_metrics;
+use crate::starvation::StarvationMetrics;
+use crate::{drive_metrics, process_metrics};
 
 pub(crate) const SETTINGS_EXAMPLES: &str = "\
 Examples:
@@ -25,7 +26,12 @@ pub(crate) fn print_settings(output: &OutputArgs) -> Result<(), CliError> {
 }
 
 pub(crate) fn print_metrics(output: &OutputArgs) -> Result<(), CliError> {
-    print(output, sakia_broker::server::metrics_reference::markdown(process_metrics::register))
+    let markdown = sakia_broker::server::metrics_reference::markdown(|registry| {
+        process_metrics::register(registry);
+        drive_metrics::register(registry, &[]);
+        drop(StarvationMetrics::new(registry));
+    });
+    print(output, markdown)
 }
 
 fn print(output: &OutputArgs, markdown: String) -> Result<(), CliError> {

@@ -29,7 +29,7 @@ use sakia_store::open::OpenedStore;
 use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
 
-use crate::{listeners, logging, pinning, process_metrics};
+use crate::{drive_metrics, listeners, logging, pinning, process_metrics, starvation};
 
 /// The time limit for a clean shutdown. It is renewed while the broker keeps closing logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -134,6 +134,8 @@ fn start(config: Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
     if !config.has_role(ProcessRole::Broker) {
         return start_controller(controller()).map_err(CliError::failed);
     }
+    drive_metrics::register(&registry, &config.log_dirs);
+    starvation::start_monitor(&registry, config.shards).map_err(CliError::failed)?;
     let controller = config.has_role(ProcessRole::Controller).then(controller);
     let mut prefix = String::new();
     let mut factory: Option<StoreFactory> = None;

@@ -35,6 +35,7 @@ EXPECTED_FILES = [
     "bucket/wal/*/wal/1/*/=*",
     "bucket/wal/*/gapless/1/*/=checkpoint-*",
     *(f"bucket/wal/backups/*/*/{kind}/*" for kind in ("metadata", "offsets", "plans", "seeds")),
+    "bucket/tiered/backups/*/*/logs/*",
 ]
 TIMESTAMPS_MS = itertools.count(1_700_000_000_000, 1000)
 

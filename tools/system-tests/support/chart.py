@@ -11,6 +11,8 @@ from support.environment import require_program
 
 CHART = PACKAGES / "helm" / "sakia"
 NAMESPACE = "streams"
+# The address of every pod's Kubernetes node.
+HOST_IP = "2001:db8::1"
 # The oldest version that the chart supports.
 KUBE_VERSION = ["--kube-version", "1.28.0"]
 
@@ -55,6 +57,7 @@ class Pod:
         self.labels = {**template["metadata"]["labels"], "apps.kubernetes.io/pod-index": str(ordinal)}
         self.spec = template["spec"]
         [self.container] = self.spec["containers"]
+        self.claims = [claim["metadata"]["name"] for claim in stateful_set["spec"]["volumeClaimTemplates"]]
         service = release.get("Service", stateful_set["spec"]["serviceName"])
         assert service["spec"]["clusterIP"] == "None" and service["spec"]["publishNotReadyAddresses"]
         assert service["spec"]["selector"].items() <= self.labels.items()
@@ -69,6 +72,7 @@ class Pod:
 
     def variables(self):
         fields = {"metadata.name": self.name} | {f"metadata.labels['{key}']": v for key, v in self.labels.items()}
+        fields["status.hostIP"] = HOST_IP
         variables = {}
         for source in self.container.get("envFrom", []):
             variables |= self.release.secrets[source["secretRef"]["name"]]
@@ -90,7 +94,9 @@ class Pod:
         and crashes on the volume of a Secret. It would also publish all ports, and cannot probe a named one.
         """
         resources = self.release.all("ConfigMap")
-        volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": f"data-{self.name}"}}]
+        volumes = [
+            {"name": name, "persistentVolumeClaim": {"claimName": f"{name}-{self.name}"}} for name in self.claims
+        ]
         for volume in self.spec["volumes"]:
             if "secret" in volume:
                 # A Secret may have the same name as a ConfigMap.

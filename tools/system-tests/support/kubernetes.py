@@ -1,4 +1,4 @@
-"""A Kubernetes control plane without kubelets. It validates resources and schedules pods, but runs no containers."""
+"""A Kubernetes control plane. It validates resources and schedules pods, which only the nodes in guest.py can run."""
 
 import json
 import os
@@ -11,19 +11,23 @@ from support.process import START_TIMEOUT
 from support.security import CertificateAuthority
 from support.wait import wait_for
 
-CONTROLLERS = "statefulset,disruption,serviceaccount,persistentvolume-binder"
+CONTROLLERS = "statefulset,disruption,serviceaccount,persistentvolume-binder,pvc-protection,daemonset"
 
 
 class ControlPlane:
-    """etcd, the API server, the controller manager and the scheduler. `environment` points clients to them."""
+    """etcd, the API server, the controller manager and the scheduler. `environment` points clients to them.
 
-    def __init__(self, sandbox, namespace):
+    If kubelets connect to it at `address_for_kubelets`, it runs all controllers.
+    """
+
+    def __init__(self, sandbox, namespace, address_for_kubelets=None):
         for program in ("etcd", "kube-apiserver", "kubectl"):
             require_program(program, "micromamba install -c conda-forge etcd kubernetes-server kubernetes-client")
         port, directory = sandbox.reserve_ports(), sandbox.path / "kubernetes"
         ca = CertificateAuthority(directory)
-        key, certificate = ca.issue("apiserver")
+        key, certificate = ca.issue("apiserver", hosts=f"IP:127.0.0.1,IP:{address_for_kubelets or '127.0.0.1'}")
         token = secrets.token_hex()
+        self.port, self.token, self.ca_certificate = port + 2, token, ca.certificate
         (directory / "tokens").write_text(f"{token},admin,admin,system:masters\n")
         etcd, server = f"http://127.0.0.1:{port}", f"https://127.0.0.1:{port + 2}"
         config = {
@@ -52,13 +56,16 @@ class ControlPlane:
             "service-account-issuer": server,
             "service-account-key-file": certificate,
             "service-account-signing-key-file": key,
-            "service-cluster-ip-range": "10.96.0.0/24",
+            "service-cluster-ip-range": "10.96.0.0/24,fd00:96::/112",
+            "kubelet-preferred-address-types": "InternalIP",
             "disable-admission-plugins": "TaintNodesByCondition",
         }
         spawn("kube-apiserver", api_server)
         wait_for("the API server", lambda: self.try_kubectl("get", "--raw", "/readyz").returncode == 0, START_TIMEOUT)
         common = {"kubeconfig": directory / "config", "leader-elect": "false", "secure-port": 0}
-        spawn("kube-controller-manager", {**common, "controllers": CONTROLLERS})
+        # An emulated kubelet can be late with its heartbeats.
+        controllers = {"node-monitor-grace-period": "5m"} if address_for_kubelets else {"controllers": CONTROLLERS}
+        spawn("kube-controller-manager", {**common, **controllers})
         spawn("kube-scheduler", common)
 
     def try_kubectl(self, *arguments, body=None):
@@ -72,8 +79,31 @@ class ControlPlane:
         metadata = {"name": name, "labels": labels}
         self.kubectl("create", "-f", "-", body={"apiVersion": "v1", "kind": kind, "metadata": metadata, **fields})
 
+    def create_local_volume(self, node, path, size):
+        """Creates a volume of the storage class `local`, as a provisioner does for each drive."""
+        storage_class = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "local"}}
+        storage_class |= {"provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"}
+        self.kubectl("apply", "-f", "-", body=storage_class)
+        term = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+        spec = {
+            "storageClassName": "local",
+            "capacity": {"storage": size},
+            "accessModes": ["ReadWriteOnce"],
+            "local": {"path": path},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+        }
+        self.create("PersistentVolume", f"{node}-{os.path.basename(path)}", spec=spec)
+
+    def all(self, kind):
+        """Returns the resources of a kind by their names."""
+        return {one["metadata"]["name"]: one for one in json.loads(self.kubectl("get", kind, "-o", "json"))["items"]}
+
     def pods(self):
-        return {pod["metadata"]["name"]: pod for pod in json.loads(self.kubectl("get", "pods", "-o", "json"))["items"]}
+        return self.all("pods")
+
+    def volumes(self):
+        """Returns the volume of each claim, which is None until the claim is bound."""
+        return {name: claim["spec"].get("volumeName") for name, claim in self.all("pvc").items()}
 
     def set_ready(self, pod, is_ready=True):
         """Reports a pod's readiness, as its kubelet would."""

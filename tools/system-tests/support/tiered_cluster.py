@@ -45,6 +45,16 @@ def value(offset, text=TEXT_BYTES):
     return b"%08d " % offset + text[start : start + VALUE_BYTES]
 
 
+def produce(bootstrap, topic, offsets, partition=0, batch_records=1, timestamp_of=lambda _: 0):
+    """Produces the records for the given offsets. A timestamp of 0 means the current time."""
+    producer = Producer(
+        {"bootstrap.servers": bootstrap, "enable.idempotence": True, "batch.num.messages": batch_records}
+    )
+    for offset in offsets:
+        producer.produce(topic, value(offset), partition=partition, timestamp=timestamp_of(offset))
+    assert producer.flush(60) == 0
+
+
 def verify_records(bootstrap, topic, offsets, client_id, partition, timeout, text=TEXT_BYTES):
     """Consumes a range of offsets with default fetch settings and verifies each record."""
     config = {"client.id": client_id, "auto.offset.reset": "error", "check.crcs": False}
@@ -120,13 +130,7 @@ class TieredCluster(ProxiedCluster):
             return client.list_offset(topic, timestamp, version=version, **options)
 
     def produce(self, topic, offsets, partition=0, batch_records=1, timestamp_of=lambda _: 0):
-        """Produces the records for the given offsets. A timestamp of 0 means the current time."""
-        producer = Producer(
-            {"bootstrap.servers": self.bootstrap, "enable.idempotence": True, "batch.num.messages": batch_records}
-        )
-        for offset in offsets:
-            producer.produce(topic, value(offset), partition=partition, timestamp=timestamp_of(offset))
-        assert producer.flush(60) == 0
+        produce(self.bootstrap, topic, offsets, partition, batch_records, timestamp_of)
 
     def verify_records(self, topic, offsets, client_id="reader", partition=0):
         verify_records(self.bootstrap, topic, offsets, client_id, partition, READ_TIMEOUT)

@@ -9,6 +9,7 @@ use sakia_metadata::image::Configs;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::codec::{Encode, WireError, Writer};
 use sakia_protocol::header::{LENGTH_BYTES, encode_response_header};
+use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResult};
 use sakia_replica::shard::MetadataCache;
 
@@ -71,5 +72,9 @@ impl ConfigRepository for CachedConfigs<'_> {
 
     fn group(&self, group_id: &str) -> Option<Configs> {
         self.0.with_image(|image| image.group_configs(group_id).cloned())
+    }
+
+    fn is_in_maintenance(&self, broker: BrokerId) -> bool {
+        self.0.with_image(|image| image.is_in_maintenance(broker))
     }
 }

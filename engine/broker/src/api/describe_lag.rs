@@ -10,9 +10,13 @@ use sakia_replica::pacing::pace;
 use sakia_replica::replica_manager::messages::ReplicaMessage;
 
 use super::ApiContext;
+use super::authorization::is_from_broker;
 
 /// A partition that is moving between shards counts as not led here.
-pub(super) async fn handle(context: &ApiContext, _request: &Request, body: DescribeLagRequest) -> DescribeLagResponse {
+pub(super) async fn handle(context: &ApiContext, request: &Request, body: DescribeLagRequest) -> DescribeLagResponse {
+    if is_from_broker(context, request) {
+        request.stats.mark_inter_broker();
+    }
     let mut by_shard: BTreeMap<_, (Vec<usize>, Vec<_>)> = BTreeMap::new();
     for (position, entry) in body.offsets.iter().enumerate() {
         pace(position).await;

@@ -1,7 +1,8 @@
 //! Handles Sakia's DescribeMetrics, which returns the broker's metrics on a Kafka listener.
 //!
 //! A page can have many megabytes, so the blocking pool renders it. The series of topics that the sender may not
-//! describe are merged into the `__other__` series, which hides the names and keeps the sums.
+//! describe are merged into the `__other__` series, which hides the names and keeps the sums. With an authorizer, the
+//! lag of groups is left out, because their offsets need a permission on each group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -12,6 +13,7 @@ use sakia_metrics::{Format, NONE, OTHER, Registry, samples};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
+use sakia_replica::coordinators::lag::LAG_METRICS_PREFIX;
 
 use super::ApiContext;
 
@@ -46,7 +48,10 @@ async fn describe(
     let metrics = context.metrics.clone();
     let has_authorizer = context.access_control.is_enabled();
     let read = move || {
-        let is_selected = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()));
+        let is_selected = |name: &str| {
+            let is_restricted = has_authorizer && name.starts_with(LAG_METRICS_PREFIX);
+            !is_restricted && prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()))
+        };
         let page = render(&metrics.registry, is_selected)?;
         let topics = if has_authorizer { topics_in(&page) } else { BTreeSet::new() };
         Ok::<_, ErrorCode>((page, topics))

@@ -77,16 +77,19 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
 
     let mut monitored = store.as_ref().map_or_else(Vec::new, |open| MonitoredStore::wal(&config, &open(), &prefix));
     let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();
-    // Backups go to the WAL buckets, or else to tiered storage.
     let wal = if config.wal.enabled { store.as_ref() } else { None };
-    let mut backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), &prefix));
+    let mut tiered_backup = None;
+    let wal_backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), &prefix));
     let tier = tier.map(|factory| {
         let store = MonitoredStore::tiered(&config, &*(factory.open)(), &factory.prefix);
         let handle = store.handle.clone();
         monitored.push(store);
-        backup.get_or_insert_with(|| BackupStoreFactory::for_tiered_storage(factory.clone(), handle.clone()));
+        tiered_backup = Some(BackupStoreFactory::for_tiered_storage(factory.clone(), handle.clone()));
         TieredStorageResources::new(factory, handle, &config.tiered_storage, metrics.tiered_storage.clone())
     });
+    // Compacted logs are large and are not renewed, so they prefer the store that is meant for keeping records.
+    let log_backup = tiered_backup.clone().or_else(|| wal_backup.clone());
+    let backup = wal_backup.or(tiered_backup);
 
     let bucket_state = BucketState::default();
     let control = ClusterParams {
@@ -147,6 +150,7 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
         producer_budget: producer_budget.clone(),
         tier: tier.clone(),
         backup: backup.clone(),
+        log_backup: log_backup.clone(),
     });
     let shards = shards.collect();
     // Only the shards may hold senders for checkpoint requests, so that the queue closes when they stop.
@@ -164,6 +168,12 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
     };
     let result = match threads::start_all(&*spawner, &process.threads, shards, Some(combiner).zip(store)) {
         Ok(()) => {
+            for log_dir in &log_dirs.locked {
+                let log_dir = log_dir.clone();
+                let metrics = metrics.clone();
+                let sample = async move { metrics.log_dirs.run_sample_loop(log_dir.state()).await };
+                spawn(TaskPriority::Background, sample).detach();
+            }
             let log_dirs = log_dirs.locked.iter().cloned().zip(checkpoints).collect();
             run_until_stopped(control, log_dirs, &mailboxes, &status, &process).await
         }
@@ -190,12 +200,11 @@ async fn run_until_stopped(
     let failure = control.failure.clone();
     let shared_log_dirs = control.log_dirs.clone();
     status.phase.set(BrokerPhase::Running);
-    let interval = control.config.replica.checkpoint_interval;
-    let reserved_bytes = control.config.log_dir_reserved_bytes;
+    let config = control.config.clone();
     let handoff_lock = control.handoff_lock.clone();
     let start_task = |(log_dir, requests): (Rc<BrokerLogDir>, _)| {
         let shards = mailboxes.to_shards(ShardMessage::Replica);
-        let task = log_dir.clone().run(interval, reserved_bytes, shards, requests, handoff_lock.clone());
+        let task = log_dir.clone().run(config.clone(), shards, requests, handoff_lock.clone());
         (log_dir, spawn(TaskPriority::Foreground, task))
     };
     let log_dir_tasks: Vec<_> = log_dirs.into_iter().map(start_task).collect();

@@ -30,8 +30,9 @@ pub(super) async fn run(dir: &LogDirState, configured_bytes: Option<u64>) {
         dir.full.wait().await;
         error!(
             %log_dir,
-            "log directory is full; rejecting writes until space is available. Free or add space, delete a topic, or \
-             lower retention.ms or retention.bytes"
+            "log directory is full; rejecting writes until space is available. Tiered segments are evicted, so set \
+             remote.storage.enable=true and a lower segment.bytes on large topics, run `sakia cluster rebalance`, or \
+             add space"
         );
         release(&dir.path).await;
         loop {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Sender, Signal, Task, sleep, timeout};
 use sakia_log::checkpoint::{CleanShutdownMarker, OffsetCheckpoint};
@@ -26,8 +27,8 @@ use sakia_replica::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use sakia_replica::shard::log_dir::{LogDirState, LogDirs};
 use tracing::warn;
 
-use super::disk_reserve;
 use super::error::ServerError;
+use super::{disk_reserve, eviction};
 use crate::server::SHUTDOWN_TIMEOUT;
 
 /// Capacity of the queue of checkpoint requests. Shards wait when it is full. One write completes all queued requests.
@@ -54,19 +55,24 @@ impl BrokerLogDir {
         &self.dirs.all()[self.index]
     }
 
-    /// Writes checkpoints and manages the reserved disk space until the directory fails or is closed. After a failure,
+    /// Writes checkpoints and manages the free disk space until the directory fails or is closed. After a failure,
     /// makes the shards take the directory's partitions offline.
     pub(super) async fn run(
         self: Rc<Self>,
-        interval: Duration,
-        reserved_bytes: Option<u64>,
+        config: Arc<BrokerConfig>,
         shards: Arc<[Sender<ReplicaMessage>]>,
         requests: Receiver<OneshotSender<()>>,
         handoff_lock: HandoffLock,
     ) {
+        let eviction = async {
+            if config.tiered_storage.enabled {
+                eviction::run(self.state(), self.index, &shards).await;
+            }
+            std::future::pending::<()>().await;
+        };
         let loops = either(
-            self.run_checkpoint_loop(interval, &shards, requests, &handoff_lock),
-            disk_reserve::run(self.state(), reserved_bytes),
+            self.run_checkpoint_loop(config.replica.checkpoint_interval, &shards, requests, &handoff_lock),
+            either(disk_reserve::run(self.state(), config.log_dir_reserved_bytes), eviction),
         );
         either(self.state().wait_for_failure(), loops).await;
         if self.state().has_failed() {
@@ -281,10 +287,11 @@ mod tests {
         };
         spawn(TaskPriority::Foreground, responder).detach();
         let (requester, requests) = mailbox(1);
-        let hour = Duration::from_hours(1);
+        let mut config = crate::server::shard_tests::test_config();
+        config.replica.checkpoint_interval = Duration::from_hours(1);
         let checkpoint_task = spawn(
             TaskPriority::Foreground,
-            log_dir.clone().run(hour, None, [shard].into(), requests, HandoffLock::default()),
+            log_dir.clone().run(config.into(), [shard].into(), requests, HandoffLock::default()),
         );
         (log_dir, checkpoint_task, requester)
     }

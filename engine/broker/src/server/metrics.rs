@@ -5,6 +5,7 @@ use std::sync::Arc;
 use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Unit, declare_metrics, metric};
 use sakia_replica::cluster::placement::PlacementMetrics;
 use sakia_replica::cluster::stores::StoreHealthMetrics;
+use sakia_replica::coordinators::lag::GroupLagMetrics;
 use sakia_replica::coordinators::metrics::CoordinatorMetrics;
 use sakia_replica::metrics::replication_control_bytes_out;
 use sakia_replica::shard::metrics::ReplicaMetrics;
@@ -12,6 +13,7 @@ use sakia_tiered::TieredStorageMetrics;
 use sakia_wal::backup::BackupMetrics;
 use sakia_wal::metrics::RemoteWalMetrics;
 
+use super::log_dir_metrics::LogDirMetrics;
 use super::shard_metrics::ShardMetrics;
 use crate::api::metrics::ApiMetrics;
 
@@ -22,6 +24,8 @@ declare_metrics! {
         pub(super) backups: BackupMetrics,
         pub(super) coordinators: CoordinatorMetrics,
         pub(super) fetcher_sent_bytes: Counter => replication_control_bytes_out,
+        pub(super) group_lag: GroupLagMetrics,
+        pub(super) log_dirs: LogDirMetrics,
         pub placement: PlacementMetrics,
         pub remote_wal: Arc<RemoteWalMetrics> => |registry| Arc::new(RemoteWalMetrics::new(registry)),
         pub replicas: Arc<ReplicaMetrics> => |registry| Arc::new(ReplicaMetrics::new(registry)),

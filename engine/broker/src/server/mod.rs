@@ -18,10 +18,12 @@ mod combined;
 mod controller;
 mod disk_reserve;
 mod error;
+mod eviction;
 mod http;
 mod limit_monitor;
 mod log_dir;
 mod log_dir_identity;
+mod log_dir_metrics;
 mod log_dirs;
 mod mailboxes;
 pub mod metrics;
@@ -228,7 +230,7 @@ fn start_monitoring(
     let Some((host, port)) = config.http_address.clone() else { return Ok(()) };
     let address = socket_address(&Listener { name: "http".to_owned(), host, port })?;
     if metrics_bypass_acls(&config.security, address) {
-        warn!(%address, "/metrics shows all topic and user names to anybody, despite ACLs; set http.auth.token");
+        warn!(%address, "/metrics shows topic, user and group names to anybody, despite ACLs; set http.auth.token");
     }
     let listener = sakia_io::Listener::bind(address).map_err(|source| ServerError::Http { address, source })?;
     http::serve(listener, http::server_config(config, security), http::Endpoints { registry, status });

@@ -22,6 +22,7 @@ use sakia_network::peer::PeerConnector;
 use sakia_network::request_memory::RequestMemory;
 use sakia_remote::cost::PricedStore;
 use sakia_replica::coordinators::group::{GroupHost, GroupRuntime};
+use sakia_replica::coordinators::lag::GroupLagMonitor;
 use sakia_replica::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use sakia_replica::metrics::cost::ReplicationCosts;
 use sakia_replica::metrics::{millionths, to_gauge_value};
@@ -35,7 +36,8 @@ use sakia_replica::shard::log_dir::LogDirs;
 use sakia_replica::shard::upload_queue::UploadQueue;
 use sakia_tiered::{TieredStorage, TieredStorageResources};
 use sakia_wal::backup::{
-    BackupStoreFactory, BackupStores, MetadataBackupClient, MetadataBackupWriter, OffsetsBackupWriter, OffsetsTracker,
+    BackupStoreFactory, BackupStores, LogBackupCollector, LogBackupWriter, MetadataBackupClient, MetadataBackupWriter,
+    OffsetsBackupWriter, OffsetsTracker,
 };
 use sakia_wal::messages::CombinerMessage;
 use sakia_wal::relay::Relay;
@@ -91,6 +93,8 @@ pub(super) struct ShardStart {
     pub tier: Option<TieredStorageResources>,
     /// `None` if the broker has no bucket.
     pub backup: Option<BackupStoreFactory>,
+    /// The store whose first bucket has the backups of compacted logs. `None` if the broker has no bucket.
+    pub log_backup: Option<BackupStoreFactory>,
 }
 
 /// The services of one shard. Only the server sees all of them.
@@ -172,7 +176,14 @@ impl Shard {
             OffsetsBackupWriter::start(replicas.clone(), stores.clone(), trackers, interval, backup_metrics);
             MetadataBackupWriter::start(replicas.clone(), stores, interval, backup_metrics)
         });
-        let restored_leaders = RestoredLeaders::new(replicas.clone(), remote_wal.clone(), backup_stores);
+        let log_stores = start.log_backup.as_ref().map(BackupStores::new);
+        if let Some((stores, interval)) = log_stores.clone().zip(backup_interval) {
+            if start.id.index() == 0 {
+                LogBackupCollector::start(replicas.clone(), stores.clone(), interval);
+            }
+            LogBackupWriter::start(replicas.clone(), stores, interval, backup_metrics);
+        }
+        let restored_leaders = RestoredLeaders::new(replicas.clone(), remote_wal.clone(), backup_stores, log_stores);
         let relay = Relay::new(replicas.clone(), mailboxes.combiner.clone(), start.metrics.remote_wal.clone());
         replicas.add_listener(&relay);
         let api = Rc::new(ApiContext::new(
@@ -215,6 +226,8 @@ impl Shard {
         spawn(TaskPriority::Background, self.groups.clone().run_offset_expiration_loop()).detach();
         spawn(TaskPriority::Background, self.transactions.clone().run_eviction_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
+        let lag_monitor = GroupLagMonitor::new(self.groups.clone(), self.metrics.group_lag.clone());
+        spawn(TaskPriority::Background, lag_monitor.run()).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
         }

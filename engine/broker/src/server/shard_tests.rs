@@ -188,6 +188,7 @@ impl Harness {
                 handler_memory: HandlerMemory::new(64 << 20, 1_000_000, registry.limits()),
                 tier: None,
                 backup: None,
+                log_backup: None,
             };
             let spec = ShardSpec { name: format!("shard-{number}"), cpu: None };
             machine.spawner().start(spec, Box::new(move || Box::pin(run(start)))).unwrap();
@@ -231,7 +232,7 @@ impl Harness {
     }
 }
 
-fn test_config() -> BrokerConfig {
+pub(super) fn test_config() -> BrokerConfig {
     let properties = [
         ("process.roles", "broker"),
         ("node.id", "1"),

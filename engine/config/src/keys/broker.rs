@@ -1559,9 +1559,10 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ms(0, 86_400_000),
         "30000",
         Effect::Set(|c, v| c.backup_interval = Some(v.millis()).filter(|interval| !interval.is_zero())),
-        "How often the cluster metadata and the committed offsets are backed up while they keep changing. A change \
-         waits for at most this interval, and for about a second if the broker has had no others recently. Backups go \
-         to the WAL buckets, or else to tiered storage, and `sakia cluster restore` needs them. 0 disables backups.",
+        "How often the cluster metadata, the committed offsets and compacted topics are backed up while they keep \
+         changing. A change waits for this interval, or for about a second if there were no others recently. A shard \
+         backs up at most 32 compacted partitions per interval. Backups go to the WAL buckets or to tiered storage, \
+         and `sakia cluster restore` needs them. 0 disables backups.",
     ),
     key(
         "remote.log.manager.task.interval.ms",

@@ -21,6 +21,7 @@ use sakia_io::sync::local_mutex::{LocalMutex, LocalMutexGuard};
 use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::image::{ConfigResource, Configs};
 use sakia_network::node_security::NodeSecurity;
+use sakia_protocol::ids::BrokerId;
 use tracing::{info, warn};
 
 use super::ConfigRepository;
@@ -156,5 +157,9 @@ impl ConfigRepository for ConfigManager {
 
     fn group(&self, group_id: &str) -> Option<Configs> {
         self.controller.image().group_configs(group_id).cloned()
+    }
+
+    fn is_in_maintenance(&self, broker: BrokerId) -> bool {
+        self.controller.image().is_in_maintenance(broker)
     }
 }

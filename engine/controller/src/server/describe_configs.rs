@@ -12,6 +12,7 @@ use sakia_config::{
 use sakia_io::maybe_yield;
 use sakia_metadata::acl::{self, AclOperation};
 use sakia_metadata::image::Configs;
+use sakia_metadata::impairment::MAINTENANCE_MODE;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_configs::{
@@ -42,13 +43,15 @@ const UNKNOWN_TYPE: &str = "This most likely occurs because of a request being m
 
 type Described = Result<Vec<ConfigEntry>, ApiError>;
 
-/// A node's view of the configs of topics and groups.
+/// A node's view of the configs in the metadata.
 pub trait ConfigRepository {
     /// Returns the overrides and the effective config of a topic, or `None` if it does not exist.
     fn topic(&self, name: &str) -> Option<(Configs, Rc<TopicConfig>)>;
 
     /// Returns the overrides of a group, or `None` if it has none.
     fn group(&self, group_id: &str) -> Option<Configs>;
+
+    fn is_in_maintenance(&self, broker: BrokerId) -> bool;
 }
 
 /// Estimates the size of the configs in the encoded response, in a cluster that has `topic_count` topics.
@@ -102,6 +105,8 @@ pub async fn describe_each_resource(
         }
         // An empty list selects all keys, as a null list does.
         let is_selected = |key: &str| keys.is_empty() || keys.contains(key);
+        let is_only_mode = keys.len() == 1 && keys.contains(MAINTENANCE_MODE);
+        let is_other_node = name.parse().is_ok_and(|id: i32| id >= 0 && id != config.node_id.get());
         let mut described = match resource_type {
             None => Err(invalid_request(UNKNOWN_TYPE)),
             Some(ResourceType::Topic) if topics.insert(name) => {
@@ -109,6 +114,12 @@ pub async fn describe_each_resource(
             }
             Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
                 Err(invalid_request("The request describes too many configs. Split it into several requests."))
+            }
+            // Kafka has no such key. A tool must be able to tell whether a stopped broker is in maintenance mode.
+            Some(ResourceType::Broker) if is_only_mode && is_other_node => {
+                extra_configs += 1;
+                let is_enabled = name.parse().is_ok_and(|id| repository.is_in_maintenance(BrokerId::new(id)));
+                Ok(vec![describe_maintenance_mode(is_enabled)])
             }
             Some(resource_type) => describe(config.node_id, repository, &describer, resource_type, name)
                 .inspect(|entries| extra_configs += entries.len()),
@@ -148,6 +159,19 @@ fn describe(
         ResourceType::ClientMetrics => {
             Err(invalid_request("Client metrics subscriptions (KIP-714) are not supported."))
         }
+    }
+}
+
+fn describe_maintenance_mode(is_enabled: bool) -> ConfigEntry {
+    ConfigEntry {
+        name: MAINTENANCE_MODE.into(),
+        value: Some(is_enabled.to_string()),
+        source: if is_enabled { ConfigSource::DynamicBroker } else { ConfigSource::Default },
+        value_type: ValueType::Boolean,
+        synonyms: Vec::new(),
+        documentation: "",
+        is_read_only: false,
+        is_sensitive: false,
     }
 }
 

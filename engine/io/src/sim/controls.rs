@@ -120,6 +120,11 @@ impl DiskControl {
         self.with(|disk| disk.capacity_bytes = Some(bytes));
     }
 
+    /// Returns the space that the files take.
+    pub fn used_bytes(&self) -> u64 {
+        self.with(|disk| disk.used_bytes())
+    }
+
     /// Adds this latency to every operation.
     pub fn slow(&self, by: Duration) {
         self.with(|disk| disk.extra_latency = by);

@@ -218,7 +218,7 @@ impl Disk {
     }
 
     /// Returns the space taken by the files that have a name or are open.
-    fn used_bytes(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         let named = self.dirs.values().flat_map(DirEntries::values);
         let files: BTreeSet<Inode> = named.chain(self.open.keys()).copied().collect();
         files.into_iter().map(|node| self.bytes_used_by(node)).sum()

@@ -91,7 +91,8 @@ pub(super) async fn discard_cleaned(store: &SegmentStore, base: Offset) -> Resul
     let _maintenance = store.lock_for_maintenance().await?;
     let kinds = [FileKind::Log].into_iter().chain(INDEX_KINDS);
     let files: Vec<PathBuf> = kinds.map(|kind| cleaned_path(store.dir(), base, kind)).collect();
-    delete_files(store.dir(), &files).await.map_err(|error| on_cleaner_error(store, &files[0], &error))
+    delete_files(store.dir(), &files).await.map_err(|error| on_cleaner_error(store, &files[0], &error))?;
+    Ok(())
 }
 
 /// Handles a failed write of a file that the log does not depend on. A shortage only ends the pass, which frees the

@@ -1,4 +1,4 @@
-//! Log maintenance: time-based rolls, flushing, retention and shutdown.
+//! Log maintenance: time-based rolls, flushing, retention, eviction and shutdown.
 //!
 //! These operations run periodically, off the produce path. A segment is deleted only after the next segment's file is
 //! durable. If a call is cancelled, the next call or the next startup rewrites the affected files.
@@ -6,10 +6,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use sakia_io::{Instant, fs, now};
+use sakia_io::{Instant, fs, now, wall_clock_ms};
 use sakia_protocol::ids::Offset;
 
 use super::{Log, Parts};
+use crate::deletion::PendingDeletion;
 use crate::files::read_if_exists;
 use crate::limits::SMALL_SEGMENT_BYTES;
 use crate::producers::replay::producers_at;
@@ -23,6 +24,16 @@ use crate::{DeletedRecords, LogConfig, LogError, snapshot};
 enum SmallSegment {
     Sync,
     LeaveUnsynced,
+}
+
+/// A local segment that can be deleted before its retention ends, because tiered storage has its records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EvictableSegment {
+    /// The offset after the segment's last record.
+    pub next: Offset,
+    pub bytes: u64,
+    /// The latest modification time (ms) of this segment and the earlier ones, which must be evicted first.
+    pub modified_ms: i64,
 }
 
 impl Log {
@@ -224,15 +235,69 @@ impl Log {
         drop(maintenance);
         // This comes first, so that no expired record returns after a crash in the middle of the deletions.
         self.sync_log_start_offset().await?;
-        let Some(expired_end) = expired_end else { return Ok(self.log_start_offset()) };
+        if let Some(expired_end) = expired_end {
+            self.delete_segments(expired_end, truncations, config).await?;
+        }
+        Ok(self.log_start_offset())
+    }
+
+    /// Returns the segments that [`Self::evict_segments`] would delete, oldest first. `below` is the first offset that is
+    /// not yet in tiered storage. The list is empty unless the log copies its segments there.
+    pub fn evictable_segments(&self, below: Offset) -> Vec<EvictableSegment> {
+        if !self.config().deletes_copied_only || self.needs_backfill() {
+            return Vec::new();
+        }
+        let segments = self.0.store.segments();
+        let mut evictable = Vec::new();
+        let mut modified_ms = i64::MIN;
+        for (segment, next) in segments.closed().take(segments.count_finalized()).take_while(|(_, next)| *next <= below)
+        {
+            modified_ms = modified_ms.max(segment.modified_ms);
+            evictable.push(EvictableSegment { next, bytes: segment.end.in_file(), modified_ms });
+        }
+        evictable
+    }
+
+    /// Deletes the [`Self::evictable_segments`] that end at or below `below`, and waits until their disk space is free.
+    /// The log start offset does not change.
+    ///
+    /// # Errors
+    /// [`LogError::Closed`], [`LogError::Offline`] or [`LogError::DiskFull`].
+    pub async fn evict_segments(&self, below: Offset) -> Result<(), LogError> {
+        // As in `apply_retention`, `below` holds only for this config.
+        let config = self.config();
+        let maintenance = self.0.store.lock_for_maintenance().await?;
+        let count = self.evictable_segments(below).len();
+        let Some(end) = self.prepare_possible_deletion(count, wall_clock_ms(), config).await? else { return Ok(()) };
+        let truncations = self.0.store.segments().truncations;
+        drop(maintenance);
+        // Segments below the log start offset may not have been copied.
+        self.sync_log_start_offset().await?;
+        for deletion in self.delete_segments(end, truncations, config).await? {
+            deletion.wait().await;
+        }
+        Ok(())
+    }
+
+    /// Deletes the segments below `end`, whose deletion was prepared under `config` when the log had been truncated
+    /// `truncations` times. It stops early if either has changed.
+    async fn delete_segments(
+        &self,
+        end: Offset,
+        truncations: u64,
+        config: LogConfig,
+    ) -> Result<Vec<PendingDeletion>, LogError> {
+        let store = &self.0.store;
+        let mut deletions = Vec::new();
         loop {
             // The lock is taken for one segment at a time, so that a truncation or a flush does not wait for all.
             let _maintenance = store.lock_for_maintenance().await?;
-            let is_expired = store.segments().closed().next().is_some_and(|(_, next)| next <= expired_end);
-            let is_truncated = store.segments().truncations != truncations;
-            if !is_expired || is_truncated || !self.try_delete_oldest_segment(config).await? {
-                return Ok(self.log_start_offset());
+            let is_selected = store.segments().closed().next().is_some_and(|(_, next)| next <= end);
+            if !is_selected || store.segments().truncations != truncations {
+                return Ok(deletions);
             }
+            let Some(deletion) = self.try_delete_oldest_segment(config).await? else { return Ok(deletions) };
+            deletions.push(deletion);
         }
     }
 
@@ -274,13 +339,23 @@ impl Log {
             // not be rebuilt.
             count = count.min(store.segments().count_finalized());
         }
+        self.prepare_possible_deletion(count, now_ms, config).await
+    }
+
+    /// Like [`Self::prepare_deletion`], but `count` may be zero, and fewer segments are prepared on a full disk.
+    async fn prepare_possible_deletion(
+        &self,
+        mut count: usize,
+        now_ms: i64,
+        config: LogConfig,
+    ) -> Result<Option<Offset>, LogError> {
         if count == 0 {
             return Ok(None);
         }
         match self.prepare_deletion(count, now_ms, config).await {
             Err(error @ LogError::DiskFull(_)) => {
                 // Delete at least the segments that need no write first.
-                count = count.min(store.segments().count_with_successor_on_disk());
+                count = count.min(self.0.store.segments().count_with_successor_on_disk());
                 if count == 0 {
                     return Err(error);
                 }
@@ -346,14 +421,14 @@ impl Log {
     }
 
     /// Deletes a segment that [`Self::prepare_deletion`] has prepared under `config`, unless the config has
-    /// changed since. Returns whether it did. The caller must hold the maintenance lock.
-    async fn try_delete_oldest_segment(&self, config: LogConfig) -> Result<bool, LogError> {
+    /// changed since. The caller must hold the maintenance lock.
+    async fn try_delete_oldest_segment(&self, config: LogConfig) -> Result<Option<PendingDeletion>, LogError> {
         let Parts { health, store, flusher, writer, reader, epochs, .. } = &*self.0;
         // A sync that is in progress would create the file again. Later ones do not know the segment.
         let write_guard = writer.write_lock.lock().await;
         if self.config() != config {
             // Tiered storage may have been disabled, and the leader may rely on this segment already.
-            return Ok(false);
+            return Ok(None);
         }
         let Range { start: base, end: next } = store.segments_mut().remove_oldest();
         drop(write_guard);
@@ -363,10 +438,11 @@ impl Log {
         reader.disk_reads.invalidate_below(next);
         self.debug_assert_offsets();
         tracing::info!(topic = %self.topic(), partition = %self.key().partition, %base, "deleted segment");
-        remove_segment(self.dir(), base).await.map_err(|error| health.fail("deletion", self.dir(), &error))?;
+        let deletion =
+            remove_segment(self.dir(), base).await.map_err(|error| health.fail("deletion", self.dir(), &error))?;
         // Sync after each deletion, oldest first. Otherwise a power loss could undo only some of them and leave a gap.
         fs::sync_dir_as_housekeeping(self.dir()).await.map_err(|error| health.fail("sync", self.dir(), &error))?;
-        Ok(true)
+        Ok(Some(deletion))
     }
 
     /// Closes the log cleanly: writes and syncs all data, trims the active segment and writes the state files.

@@ -64,6 +64,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId, TopicIdPartition};
 use usize_cast::IntoUsize;
 
 pub use handoff::DetachedLog;
+pub use maintenance::EvictableSegment;
 pub use truncation::LogReset;
 
 use crate::backfill::{Backfill, StagedBatches};

@@ -16,7 +16,7 @@ use sakia_protocol::batch::HEADER_LEN;
 use sakia_protocol::ids::Offset;
 
 use super::{LogSegments, OpenFiles};
-use crate::deletion::delete_files;
+use crate::deletion::{PendingDeletion, delete_files};
 use crate::files::{read_if_exists, remove_if_exists};
 use crate::health::LogHealth;
 use crate::index::{IndexError, SegmentIndex};
@@ -335,7 +335,7 @@ pub(crate) async fn write_index(dir: &Path, index: &SegmentIndex) -> io::Result<
 }
 
 /// Deletes a segment, its indexes and the producer snapshot at its base offset. Missing files are ignored.
-pub(crate) async fn remove_segment(dir: &Path, base: Offset) -> io::Result<()> {
+pub(crate) async fn remove_segment(dir: &Path, base: Offset) -> io::Result<PendingDeletion> {
     delete_files(dir, &FileKind::ALL.map(|kind| kind.path(dir, base))).await
 }
 

@@ -30,7 +30,7 @@ declare_metrics! {
         sent_bytes: Counters = metric("sakia_wal_store_sent_bytes_total").labels(&["purpose"]),
         /// Object bytes downloaded from WAL buckets.
         received_bytes: Counters = metric("sakia_wal_store_received_bytes_total").labels(&["purpose"]),
-        /// The bytes of fetch requests and responses exchanged with followers in other zones, excluding records.
+        /// The bytes of replica fetches and of lag queries exchanged with brokers in other zones, excluding records.
         pub control_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Control),
         /// The record bytes sent to followers in other zones.
         pub record_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Records),

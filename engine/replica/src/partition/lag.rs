@@ -16,6 +16,13 @@ use super::Partition;
 const INDEX_ERROR_MS: i64 = 1_000;
 const INDEX_ERROR_DIVISOR: i64 = 20;
 
+/// This many offsets at the end of the local log are read rather than dated by the time index. They may all be
+/// transaction markers, which some consumers never commit, and whose age would rise for ever.
+const TRAILING_MARKERS_MAX: i64 = 8;
+
+/// This many offsets at the end of a log get no age if they cannot be read. A transaction leaves one marker there.
+pub(crate) const UNDATED_OFFSETS_MAX: i64 = 1;
+
 /// How long a read may take before the age counts as unknown. A slow disk must not hold up the lag in records.
 const READ_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -68,10 +75,15 @@ async fn age_ms(partition: &Partition, from: Offset, below: Offset, reads_until:
     }
     let log = partition.log();
     let age_of = |timestamp_ms: i64| (timestamp_ms >= 0).then(|| wall_clock_ms().saturating_sub(timestamp_ms).max(0));
+    let offsets = below.get() - from.get();
     if from < log.local_log_start_offset() {
+        if offsets <= UNDATED_OFFSETS_MAX {
+            return None;
+        }
         return age_of(partition.remote_log().estimate_timestamp(from)?);
     }
-    if let Some((before_ms, after_ms)) = log.timestamps_around(from)
+    if offsets > TRAILING_MARKERS_MAX
+        && let Some((before_ms, after_ms)) = log.timestamps_around(from)
         && let Some(age_ms) = age_of(after_ms)
         && after_ms - before_ms <= INDEX_ERROR_MS.max(age_ms / INDEX_ERROR_DIVISOR)
     {

@@ -53,10 +53,18 @@ pub struct LocalReplica {
     pub(super) lost_wal_records: Cell<Option<(LeaderEpoch, Offset)>>,
     /// Grows with every append and read. The balancer derives the partition's load from its rate of growth.
     pub(crate) work: Cell<u64>,
+    /// Shared with every [`CompactionPause`].
+    compaction_pauses: Rc<()>,
     pub(super) metrics: TopicMetrics,
     pub(crate) throughput: ThroughputMeter,
     pub(super) context: Rc<ShardContext>,
     pub(super) hooks: Rc<PartitionHooks>,
+}
+
+/// Keeps the cleaner from starting a pass over a log until it is dropped.
+#[must_use]
+pub struct CompactionPause {
+    _shared: Rc<()>,
 }
 
 impl LocalReplica {
@@ -86,10 +94,29 @@ impl LocalReplica {
             has_stale_checkpoint: Cell::new(false),
             lost_wal_records: Cell::new(None),
             work: Cell::new(0),
+            compaction_pauses: Rc::new(()),
             throughput: ThroughputMeter::default(),
             context,
             hooks,
         }
+    }
+
+    /// Lets a reader see the log as of the current high watermark, however long it takes.
+    ///
+    /// A pass that is in progress continues. It removes only records that others below that offset supersede, and
+    /// tombstones and markers whose records an earlier pass has removed.
+    pub fn pause_compaction(&self) -> CompactionPause {
+        CompactionPause { _shared: self.compaction_pauses.clone() }
+    }
+
+    pub(crate) fn is_compaction_paused(&self) -> bool {
+        Rc::strong_count(&self.compaction_pauses) > 1
+    }
+
+    /// Records that local copies of tiered segments with this total size have been deleted.
+    pub(crate) fn on_evicted(&self, bytes: u64) {
+        self.context.metrics.replication.evicted_bytes.add(bytes);
+        self.maintenance.mark_changed();
     }
 
     pub(crate) fn dir_name(&self) -> PartitionDir {

@@ -60,7 +60,7 @@ mod fetch_waiter;
 mod follower;
 mod handoff;
 pub mod hooks;
-mod lag;
+pub(crate) mod lag;
 pub mod leader;
 mod local_replica;
 mod log_start;
@@ -85,7 +85,7 @@ pub use follower::{APPEND_RETRY_INTERVAL, BehindLeaderLog, ReplicationError, app
 pub use handoff::DetachedPartition;
 pub(crate) use lag::describe_lag;
 pub use leader::{Leader, ProposalOutcome};
-pub use local_replica::LocalReplica;
+pub use local_replica::{CompactionPause, LocalReplica};
 pub(crate) use offset_query::OffsetLookup;
 pub use read_replica::has_read_replicas;
 pub(crate) use replica_read::ReplicaRead;

@@ -146,6 +146,7 @@ impl LogCleaner {
         let is_being_copied = self.log_dirs.moves.get(&key).is_some_and(|requested| requested.copied.is_some());
         if has_wal_epoch
             || is_being_copied
+            || partition.replica().is_compaction_paused()
             || self.context.lifecycle.is_shutting_down()
             || failure.is_some_and(|failure| now() < failure.retry_at)
         {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sakia_io::{OneshotSender, TaskPriority, spawn};
 use sakia_log::producers::ProducerState;
-use sakia_log::{AppendOrigin, AtLeastOne};
+use sakia_log::{AppendOrigin, AtLeastOne, EvictableSegment};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchProducer, CheckedBatch};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, TopicIdPartition};
@@ -60,6 +60,11 @@ pub enum ReplicaMessage {
     LogDirFailed,
     /// Returns this shard's entries for the checkpoint files of the directory at position `log_dir` of `log.dirs`.
     Checkpoint { log_dir: usize, reply: OneshotSender<ShardCheckpoint> },
+    /// Returns the local copies of tiered segments in the directory at position `log_dir` of `log.dirs`. Those of a
+    /// partition are in offset order.
+    FindEvictable { log_dir: usize, reply: OneshotSender<Vec<(TopicIdPartition, EvictableSegment)>> },
+    /// Deletes the local copies of tiered segments up to an offset of each partition. Responds when the space is free.
+    Evict { ends: BTreeMap<TopicIdPartition, Offset>, reply: OneshotSender<()> },
     /// Returns the sizes of this shard's logs.
     LogSizes { reply: OneshotSender<Vec<LogSize>> },
     /// Returns the offsets, sizes and replication paths of this shard's partitions.

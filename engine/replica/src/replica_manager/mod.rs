@@ -18,6 +18,7 @@ mod append;
 mod cleaner;
 mod delayed_produce;
 mod describe;
+mod eviction;
 mod fetch;
 mod follower;
 mod gauges;
@@ -350,6 +351,13 @@ impl ReplicaManager {
             ReplicaMessage::Release { key, reply } => self.notify_when_released(key, reply),
             ReplicaMessage::LogDirFailed => self.logs.on_log_dir_failed(&self.reconcile_queue),
             ReplicaMessage::Checkpoint { log_dir, reply } => drop(reply.send(self.checkpoint_state(log_dir))),
+            ReplicaMessage::FindEvictable { log_dir, reply } => {
+                let evictable = eviction::find_evictable(self.partitions.clone(), log_dir);
+                spawn(TaskPriority::Background, async move { drop(reply.send(evictable.await)) }).detach();
+            }
+            ReplicaMessage::Evict { ends, reply } => {
+                respond_later(reply, eviction::evict(self.partitions.clone(), ends))
+            }
             ReplicaMessage::Survey { reply } => drop(reply.send(self.mover.survey())),
             ReplicaMessage::LogSizes { reply } => respond_later(reply, self.logs.clone().log_sizes()),
             ReplicaMessage::DescribeLag { offsets, reply } => {

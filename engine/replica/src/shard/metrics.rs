@@ -311,6 +311,8 @@ declare_metrics! {
             .kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount"),
         /// Number of log directories that reject writes for lack of space.
         pub full_log_dirs: Gauge = metric("sakia_log_dirs_full"),
+        /// Bytes of tiered segments whose local copies were deleted early, because less than 15% of a disk was free.
+        pub evicted_bytes: Counter = metric("sakia_log_evicted_bytes_total"),
         /// Largest number of committed records that a replica on this broker is missing.
         pub max_lag: Gauges = metric("kafka_server_replicafetchermanager_maxlag")
             .labels(&["shard"])

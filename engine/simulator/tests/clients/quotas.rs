@@ -20,6 +20,7 @@ use sakia_protocol::messages::alter_client_quotas::{
 use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 use sakia_protocol::messages::delete_topics::DeleteTopicsRequest;
+use sakia_protocol::messages::describe_lag::DescribeLagRequest;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
@@ -319,6 +320,21 @@ fn request_rate_matches_the_request_quota_and_waiting_is_free() {
             }
         });
         assert_rate(&requests.await, 50);
+    });
+}
+
+#[test]
+fn only_the_lag_queries_of_brokers_are_exempt_from_the_request_quota() {
+    run(&start(1), async |hosts| {
+        set_quota(&hosts, DEFAULT_USER, "request_percentage", Some(0.005)).await;
+        for (client_id, is_throttled) in [("sakia-lag-2", false), ("app", true)] {
+            let peer = connect(&hosts, client_id);
+            let started_at = now();
+            for _ in 0..100 {
+                peer.call(&DescribeLagRequest::default(), 0, TIMEOUT).await.unwrap();
+            }
+            assert_eq!(now() - started_at > 3 * SECOND, is_throttled, "{client_id}");
+        }
     });
 }
 

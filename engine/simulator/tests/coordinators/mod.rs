@@ -2,6 +2,7 @@
 
 pub mod consumer_groups;
 pub mod coordinator_load;
+pub mod group_lag;
 pub mod internal_topic_retention;
 pub mod read_committed;
 pub mod txn_scenarios;

@@ -1,5 +1,7 @@
 //! Backups, and restoring a cluster from its buckets after every disk of every node was lost.
 
+mod compacted;
+
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Tests of tiered storage (KIP-405).
 
 pub mod disabling;
+pub mod eviction;
 pub mod remote_read_amplification;
 pub mod remote_reads;
 pub mod tier;

@@ -107,6 +107,20 @@ impl BackupObject for OffsetsBackup {
     const KIND: u8 = 2;
 }
 
+/// One part of the backup of a compacted log. Its key has its offsets.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LogPart {
+    /// When the log had the high watermark at which the backup ends, in milliseconds since the Unix epoch.
+    pub taken_at_ms: i64,
+    /// Record batches, as they are in the log.
+    pub batches: Bytes,
+}
+
+impl BackupObject for LogPart {
+    const KIND: u8 = 5;
+}
+
+binary_struct!(LogPart { taken_at_ms, batches });
 binary_struct!(StoredRecord { key, value });
 binary_struct!(OffsetsVersion { epoch, end });
 binary_struct!(PartitionOffsets { version, records });
@@ -155,6 +169,12 @@ pub(crate) mod tests {
             "53414b494142414b000102000000010000000c0000000300000000000000040000000101000000036b65790000000576
              616c7565635ca143",
         );
+    }
+
+    #[test]
+    fn log_part_has_a_stable_format() {
+        let part = LogPart { taken_at_ms: 7, batches: "batches".into() };
+        assert_format(&part, "53414b494142414b000105000000000000000700000007626174636865732cf44b87");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! ```text
 //! <prefix>/backups/<cluster id>/<incarnation>/metadata/<metadata index>
 //!                                             offsets/<broker>-<writer id>-<sequence>
+//!                                             logs/<topic id>/<partition>/<chain>/<part>
 //!                                             plans/<fingerprint of the backups>
 //!                                             seeds/<restore id>/<topic id>/<partition>/seed
 //! ```
@@ -11,9 +12,11 @@
 //! its place.
 
 use sakia_metadata::Image;
-use sakia_protocol::ids::{BrokerId, MetadataIndex, TopicIdPartition, Uuid};
+use sakia_protocol::ids::{BrokerId, MetadataIndex, PartitionIndex, TopicId, TopicIdPartition, Uuid};
 use sakia_remote::ObjectKey;
 use sakia_remote::key::normalize_prefix;
+
+use super::logs::chain::PartName;
 
 /// Builds and parses the keys of the backups of one cluster incarnation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -69,6 +72,26 @@ impl BackupKeySpace {
     /// backups.
     pub fn offsets(&self, broker: BrokerId, writer: Uuid, sequence: u64) -> ObjectKey {
         ObjectKey::new(&format!("{}{broker}-{writer}-{sequence:020}", self.offsets_prefix()))
+    }
+
+    pub fn logs_prefix(&self) -> String {
+        format!("{}logs/", self.root)
+    }
+
+    /// Returns the prefix of the backups of one compacted log.
+    pub(crate) fn log_prefix(&self, key: &TopicIdPartition) -> String {
+        format!("{}{}/{}/", self.logs_prefix(), key.topic_id, key.partition)
+    }
+
+    pub(crate) fn log_part(&self, key: &TopicIdPartition, name: &PartName) -> ObjectKey {
+        ObjectKey::new(&format!("{}{name}", self.log_prefix(key)))
+    }
+
+    pub(crate) fn parse_log_part(&self, key: &ObjectKey) -> Option<(TopicIdPartition, PartName)> {
+        let mut names = key.as_str().strip_prefix(&self.root)?.strip_prefix("logs/")?.splitn(3, '/');
+        let topic_id = TopicId::parse(names.next()?)?;
+        let partition = PartitionIndex::from_wire(names.next()?.parse().ok()?)?;
+        Some((TopicIdPartition { topic_id, partition }, PartName::parse(names.next()?)?))
     }
 
     pub fn plans_prefix(&self) -> String {

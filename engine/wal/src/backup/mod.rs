@@ -1,8 +1,8 @@
-//! Backs up the metadata image and the committed offsets to the object store, from which [`crate::restore`] rebuilds a
-//! cluster that has lost all of its disks.
+//! Backs up the metadata image, the committed offsets and the compacted topics to the object store, from which
+//! [`crate::restore`] rebuilds a cluster that has lost all of its disks.
 //!
 //! Shard 0 of each broker backs up the image (`metadata`) and the offsets of the groups that the broker coordinates
-//! (`offsets`), whenever they have changed.
+//! (`offsets`), and each shard the compacted logs that it leads (`logs`), whenever they have changed.
 //!
 //! # Invariants
 //! - Backups are ordered by the version of their contents, and not by the time of their upload. A stale writer can
@@ -13,6 +13,7 @@
 
 pub mod format;
 mod key;
+pub(crate) mod logs;
 mod metadata;
 mod metrics;
 mod offsets;
@@ -22,6 +23,7 @@ mod store;
 use std::time::Duration;
 
 pub use key::BackupKeySpace;
+pub use logs::{LogBackupCollector, LogBackupWriter};
 pub use metadata::{BackupRequest, MetadataBackupClient, MetadataBackupWriter};
 pub use metrics::BackupMetrics;
 pub use offsets::{ChangedOffsetsRequest, OffsetsBackupWriter, OffsetsTracker};

@@ -111,7 +111,7 @@ fn needed_backups(backups: &BTreeMap<ObjectKey, OffsetsVersions>) -> BTreeSet<Ob
     newest.map(|(_, key)| (*key).clone()).collect()
 }
 
-async fn delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
+pub(super) async fn delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
     for keys in keys.chunks(DELETE_KEYS_MAX) {
         store.delete(keys.to_vec()).await?;
     }

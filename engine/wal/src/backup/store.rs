@@ -34,7 +34,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_hours(6);
 /// Creates one client per bucket, in the configured order, on the thread that will use them.
 type OpenBuckets = Arc<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send + Sync>;
 
-/// Describes how to reach the buckets that hold backups: those of the remote WAL, or else that of tiered storage.
+/// Describes how to reach buckets that hold backups: those of the remote WAL, or that of tiered storage.
 #[derive(Clone)]
 pub struct BackupStoreFactory {
     open: OpenBuckets,
@@ -104,9 +104,13 @@ impl BackupStores {
         &*self.buckets[0].store
     }
 
-    /// Returns whether the first bucket is known to belong to the cluster.
-    pub(crate) fn is_first_owned(&self) -> bool {
-        self.buckets[0].handle.is_owned()
+    pub(crate) fn first_handle(&self) -> &StoreHandle {
+        &self.buckets[0].handle
+    }
+
+    /// Returns whether the first bucket belongs to the cluster and is not known to fail.
+    pub(super) fn is_first_usable(&self) -> bool {
+        self.buckets[0].is_usable()
     }
 
     /// Returns whether a bucket belongs to the cluster and is not known to fail. If none does, the store monitor logs

@@ -25,6 +25,8 @@ pub(super) struct Source {
     pub(super) space: BackupKeySpace,
     /// The image in the newest valid metadata backup.
     pub(super) image: Image,
+    /// The incarnations from which this one was restored, directly or through others.
+    pub(super) ancestors: Vec<Uuid>,
     /// When that backup was written, in milliseconds since the Unix epoch.
     pub(super) time_ms: i64,
     /// A checksum of the keys of that backup and of the offsets backups. It changes with every further backup.
@@ -76,12 +78,22 @@ pub(super) async fn select(buckets: &RestoreBuckets, options: &RestoreOptions) -
     let selected: Vec<usize> = (0..candidates.len()).filter(|index| is_selected(&candidates[*index])).collect();
     match selected[..] {
         [] => Err(RestoreError::NoMatch(candidates.iter().map(Candidate::describe).collect())),
-        [index] => candidates.swap_remove(index).into_source(buckets).await,
+        [index] => {
+            let candidate = candidates.swap_remove(index);
+            let parent_of = |incarnation: &Uuid| candidates.iter().find(|it| it.incarnation == *incarnation)?.parent();
+            let ancestors = std::iter::successors(candidate.parent(), parent_of).take(candidates.len()).collect();
+            candidate.into_source(buckets, ancestors).await
+        }
         _ => Err(RestoreError::Ambiguous(selected.iter().map(|index| candidates[*index].describe()).collect())),
     }
 }
 
 impl Candidate {
+    /// Returns the incarnation from which this one was restored.
+    fn parent(&self) -> Option<Uuid> {
+        Some(self.newest.as_ref()?.0.image.restore?.source_incarnation)
+    }
+
     /// Returns whether this incarnation was restored from the newest backup of `earlier`, or a later one.
     fn continues(&self, earlier: &Self) -> bool {
         let restore = self.newest.as_ref().and_then(|(backup, _)| backup.image.restore.as_ref());
@@ -101,7 +113,7 @@ impl Candidate {
         format!("  --cluster-id={} --incarnation={}  ({details})", self.cluster_id, self.incarnation)
     }
 
-    async fn into_source(self, buckets: &RestoreBuckets) -> Result<Source, RestoreError> {
+    async fn into_source(self, buckets: &RestoreBuckets, ancestors: Vec<Uuid>) -> Result<Source, RestoreError> {
         let Self { space, newest, warnings, .. } = self;
         let Some((MetadataBackup { wal_buckets, image }, time_ms)) = newest else {
             return Err(RestoreError::Unreadable { prefix: space.metadata_prefix(), reason: warnings.join("; ") });
@@ -115,7 +127,7 @@ impl Candidate {
         let offsets = list_backups(buckets.with_backups(), &space.offsets_prefix()).await?;
         let keys = offsets.iter().map(|backup| backup.object.key.clone()).chain([space.metadata(image.index)]);
         let fingerprint = keys.fold(0, |sum, key| crc32c::crc32c_append(sum, key.as_str().as_bytes()));
-        Ok(Source { space, image, time_ms, fingerprint, warnings, offsets })
+        Ok(Source { space, image, ancestors, time_ms, fingerprint, warnings, offsets })
     }
 }
 

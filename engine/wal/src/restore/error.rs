@@ -30,7 +30,10 @@ pub enum RestoreError {
     Unreadable { prefix: String, reason: String },
     #[error("the cluster had {expected} WAL buckets, but {given} were given; use its value of remote.wal.storage.url")]
     BucketCount { expected: usize, given: usize },
-    #[error("topic {topic} uses tiered storage, but no URL was given for it; use the value of remote.log.storage.url")]
+    #[error(
+        "the records of topic {topic} are in tiered storage, but no URL was given for it; use the value of \
+         remote.log.storage.url"
+    )]
     TieredStorageMissing { topic: String },
     #[error(
         "the tiered storage is not the lost cluster's, because it has no ownership marker under {prefix}. The brokers \

@@ -13,17 +13,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_config::MirrorState;
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Backoff, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms, with_jitter};
-use sakia_log::{AppendOrigin, LogError, LogReset, snapshot};
+use sakia_log::{AppendOrigin, GapPolicy, Log, LogError, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
 use sakia_metadata::producer_ids::future_producer_ids;
 use sakia_metadata::restore::RestorePoint;
 use sakia_metadata::store_claim::StoreId;
-use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
+use sakia_protocol::batch::{
+    BatchBuilder, BatchHeader, Compression, NewRecord, TimestampSource, headers, write_empty_batch,
+};
 use sakia_protocol::binary::DecodeError;
-use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 use sakia_remote::ObjectKey;
+use sakia_remote::request::ListedObject;
 use sakia_replica::partition::messages::Acks;
 use sakia_replica::partition::{APPEND_RETRY_INTERVAL, Partition, ReplicationError, Truncation, append_recovered};
 use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest};
@@ -32,8 +36,8 @@ use tracing::{info, warn};
 
 use super::RestoreError;
 use super::backups::{list, read};
-use super::seed::Seed;
-use crate::backup::format::StoredRecord;
+use super::seed::{Seed, SeedParts};
+use crate::backup::format::{LogPart, StoredRecord};
 use crate::backup::{BackupKeySpace, BackupStores};
 use crate::{RemoteWal, WalRecoveryError};
 
@@ -43,6 +47,9 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// The record bytes after which a batch of a seed's records ends.
 const BATCH_BYTES: usize = 64 << 10;
+
+/// The number of parts of backups that a shard downloads at once, which bounds its memory.
+const CONCURRENT_PARTS: usize = 4;
 
 /// How long the abort markers may take to be written.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +63,8 @@ enum SeedError {
     NoPlan(String),
     #[error("failed to decode {key}: {error}; delete it to start the partition empty")]
     Corrupt { key: ObjectKey, error: DecodeError },
+    #[error("{key} has become corrupt since the restore: {error}; bring back its contents, or repeat the restore")]
+    CorruptPart { key: ObjectKey, error: DecodeError },
     #[error(transparent)]
     Store(#[from] RestoreError),
     #[error(transparent)]
@@ -71,6 +80,9 @@ pub struct RestoredLeaders {
     replicas: Rc<ReplicaManager>,
     wal: Rc<RemoteWal>,
     stores: Option<Rc<BackupStores>>,
+    /// The bucket with the backups of compacted logs, which is tiered storage if the broker has it.
+    log_stores: Option<Rc<BackupStores>>,
+    downloads: Rc<Semaphore>,
     /// The leader epoch for which each partition's seed was applied, until the partition leads.
     seeded: RefCell<BTreeMap<TopicIdPartition, LeaderEpoch>>,
     /// The leaderships for which a task is aborting transactions.
@@ -80,11 +92,18 @@ pub struct RestoredLeaders {
 
 impl RestoredLeaders {
     /// Creates the service and registers it with the replica manager.
-    pub fn new(replicas: Rc<ReplicaManager>, wal: Rc<RemoteWal>, stores: Option<Rc<BackupStores>>) -> Rc<Self> {
+    pub fn new(
+        replicas: Rc<ReplicaManager>,
+        wal: Rc<RemoteWal>,
+        stores: Option<Rc<BackupStores>>,
+        log_stores: Option<Rc<BackupStores>>,
+    ) -> Rc<Self> {
         let service = Rc::new(Self {
             replicas,
             wal,
             stores,
+            log_stores,
+            downloads: Semaphore::new(CONCURRENT_PARTS),
             seeded: RefCell::default(),
             aborting: RefCell::default(),
             failure_log: LogRateLimiter::default(),
@@ -109,16 +128,20 @@ impl RestoredLeaders {
                 break;
             };
             if is_leader() {
-                if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
-                    let topic = partition.topic();
-                    let partition = key.partition;
-                    warn!(topic, %partition, failures, %error, "failed to restore a log; it stays unavailable");
-                }
+                self.log_failure(&partition, &error);
                 sleep(with_jitter(backoff.next_delay())).await;
             }
         }
         partition.end_recovery();
         self.replicas.request_reconcile(key);
+    }
+
+    fn log_failure(&self, partition: &Partition, error: &SeedError) {
+        if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
+            let topic = partition.topic();
+            let partition = partition.key().partition;
+            warn!(topic, %partition, failures, %error, "failed to restore a log; it stays unavailable");
+        }
     }
 
     async fn try_seed_log(
@@ -143,21 +166,59 @@ impl RestoredLeaders {
             return Ok(());
         }
         let slices = seed.wal.as_ref().map(|wal| wal.locate(&stores.prefix, key)).unwrap_or_default();
-        // Without remote segments, the log start offset can lie inside the first slice.
-        let (at, start) = match slices.first() {
-            Some(first) if seed.log_start == seed.local_start => (first.header.base, first.header.base),
+        let first = slices.first().map(|first| first.header.base).or(seed.backup.as_ref().map(|backup| backup.start));
+        // Without remote segments, the log start offset can lie inside the first slice or part.
+        let (at, start) = match first {
+            Some(first) if seed.log_start == seed.local_start => (first, first),
             _ => (seed.local_start, seed.log_start),
         };
         let producers = snapshot::verify(&seed.producers).is_ok().then(|| seed.producers.clone());
         let reset = LogReset { at, start, epochs: seed.epochs.iter().copied().collect(), producers };
         partition.truncate_for_recovery(Truncation::Reset(Box::new(reset))).await?;
         self.wal.append_slices(partition, slices, is_leader).await?;
+        if let Some(backup) = &seed.backup {
+            self.append_backup(partition, backup, is_leader).await?;
+        }
         append_records(partition, &seed.records, LeaderEpoch::new(restore.first_leader_epoch.get() - 1)).await?;
         log.wait_until_written().await?;
         log.advance_log_start_offset(seed.log_start.min(log.written_offset()));
         let start = log.log_start_offset();
         let end = log.log_end_offset();
         info!(topic = partition.topic(), partition = %key.partition, %start, %end, "restored log");
+        Ok(())
+    }
+
+    /// Appends the batches of a compacted log's backup at their original offsets. A part that fails is retried alone,
+    /// because a backup can take long to download.
+    async fn append_backup(
+        &self,
+        partition: &Partition,
+        backup: &SeedParts,
+        is_leader: &impl Fn() -> bool,
+    ) -> Result<(), SeedError> {
+        let stores = if backup.is_in_tiered_storage { &self.log_stores } else { &self.stores };
+        let store = stores.as_deref().ok_or(SeedError::NoBucket)?.first();
+        for (key, length) in &backup.objects {
+            let object = ListedObject { key: ObjectKey::new(key), length: *length, modified_ms: 0 };
+            let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+            loop {
+                let permit = self.downloads.acquire_one().await;
+                let error = match read::<LogPart>(store, &object).await {
+                    Ok(Ok(LogPart { batches, .. })) => {
+                        let batches = without_aborted_records(&batches, &backup.aborted);
+                        break append_with_gaps(partition.log(), &batches, is_leader).await?;
+                    }
+                    Ok(Err(error)) => SeedError::CorruptPart { key: object.key.clone(), error },
+                    Err(error) => error.into(),
+                };
+                drop(permit);
+                if !is_leader() {
+                    return Err(error);
+                }
+                self.log_failure(partition, &error);
+                sleep(with_jitter(backoff.next_delay())).await;
+            }
+        }
         Ok(())
     }
 
@@ -194,7 +255,7 @@ impl RestoredLeaders {
         let is_inherited = self
             .replicas
             .with_image(|image| image.stores.get(&store).is_some_and(|claim| claim.incarnation != image.incarnation));
-        is_inherited && stores.is_first_owned()
+        is_inherited && stores.first_handle().is_owned()
     }
 
     /// Returns a range with all producer IDs that the restored cluster has issued. Copied ones can be above it.
@@ -287,6 +348,36 @@ fn abort_markers(partition: &Partition, own_ids: &Range<i64>) -> Vec<TxnMarker> 
         });
         markers.collect()
     })
+}
+
+async fn append_with_gaps(log: &Log, mut batches: &[u8], is_leader: &impl Fn() -> bool) -> Result<(), SeedError> {
+    while !batches.is_empty() {
+        if !is_leader() {
+            return Err(WalRecoveryError::NotLeader.into());
+        }
+        match log.append_as_follower(batches, GapPolicy::AllowGaps) {
+            Ok(end) => {
+                let next = headers(batches).find(|batch| batch.header.base_offset >= end);
+                batches = next.map_or(&[], |next| &batches[next.position..]);
+            }
+            Err(LogError::Busy(_)) => sleep(APPEND_RETRY_INTERVAL).await,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Copies `batches`, and replaces those whose base offsets are in `aborted` with empty ones that open no transaction.
+fn without_aborted_records(batches: &[u8], aborted: &[Offset]) -> Vec<u8> {
+    let mut restored = Vec::with_capacity(batches.len());
+    for batch in headers(batches) {
+        if aborted.binary_search(&batch.header.base_offset).is_ok() {
+            write_empty_batch(&BatchHeader { producer: None, ..batch.header }, &mut restored);
+        } else {
+            restored.extend_from_slice(batch.bytes);
+        }
+    }
+    restored
 }
 
 /// Appends the records of an internal topic in leader epoch `epoch`. Every leader divides them into the same batches.

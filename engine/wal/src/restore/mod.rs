@@ -1,9 +1,9 @@
 //! Restores a cluster from its buckets after all of its disks were lost.
 //!
 //! [`restore`] runs offline, once for each controller. It selects a backup (`backups`), scans the remote WAL
-//! (`streams`) and tiered storage, decides what each log will contain (`log_plan`), and builds the metadata image
-//! (`image`) and the committed offsets (`offsets`). The result is a `plan`, which it stores in the bucket and installs
-//! in the controller's directory. The nodes then start as usual:
+//! (`streams`) and tiered storage, verifies the backups of `compacted` logs, decides what each log will contain
+//! (`log_plan`), and builds the metadata image (`image`) and the committed offsets (`offsets`). The result is a `plan`,
+//! which it stores in the bucket and installs in the controller's directory. The nodes then start as usual:
 //!
 //! - A partition with `remote.wal.ack=object` gets WAL epochs that locate its records, and its leader recovers them as
 //!   after any other failover (R17).
@@ -16,6 +16,7 @@
 //! See docs/design/backup.md.
 
 mod backups;
+mod compacted;
 mod error;
 mod image;
 mod leader;

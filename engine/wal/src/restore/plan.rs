@@ -21,12 +21,16 @@ use sakia_remote::{ObjectKey, StoreError};
 use sakia_tiered::rebuild::{SegmentFinder, copy_events, deletion_events};
 
 use super::backups::{Source, list, put_if_absent, read};
+use super::compacted::{self, LogBackups};
 use super::image::ImageBuilder;
 use super::log_plan::{CollectedRecords, LogPlan};
 use super::offsets::restore_offsets;
 use super::seed::Seed;
 use super::streams::{self, WalContents};
-use super::{BucketLocation, NewBroker, PartitionReport, RestoreBuckets, RestoreError, RestoreOptions, RestoreReport};
+use super::{
+    BucketLocation, NewBroker, PartitionReport, RecordSource, RestoreBuckets, RestoreError, RestoreOptions,
+    RestoreReport,
+};
 use crate::backup::format::{BackupObject, StoredRecord};
 
 /// The number of seeds that are uploaded at once.
@@ -55,6 +59,7 @@ struct Planner<'a> {
     wal: WalContents,
     /// The access to tiered storage, and the partitions that have objects there.
     tiered: Option<(SegmentFinder, BTreeSet<TopicIdPartition>)>,
+    log_backups: BTreeMap<TopicIdPartition, LogBackups>,
     image: ImageBuilder,
     seeds: BTreeMap<TopicIdPartition, Seed>,
     /// The records of `__remote_log_metadata`, each with the partition that it describes.
@@ -122,7 +127,8 @@ impl<'a> Planner<'a> {
             warnings: source.warnings.clone(),
         };
         let image = ImageBuilder::new(backup, &wal, &options.brokers, restore_id);
-        Ok(Self { source, wal, tiered, image, seeds: BTreeMap::new(), segment_events: Vec::new(), report })
+        let log_backups = compacted::find_backups(buckets, source).await?;
+        Ok(Self { source, wal, tiered, log_backups, image, seeds: BTreeMap::new(), segment_events: Vec::new(), report })
     }
 
     async fn add_topic(&mut self, backup: &TopicImage) -> Result<(), RestoreError> {
@@ -145,6 +151,9 @@ impl<'a> Planner<'a> {
         }
         for (key, record) in backup.keys().zip(&backup.partitions) {
             let plan = self.plan_log(&topic, key, record).await?;
+            if self.try_seed_from_backup(&topic, key, &plan) {
+                continue;
+            }
             let is_object = record.wal_ack == WalAck::Object || !plan.wal_epochs.is_empty();
             self.report.partitions.push(PartitionReport {
                 topic: topic.name.clone(),
@@ -185,6 +194,45 @@ impl<'a> Planner<'a> {
             }
         }
         Ok(LogPlan::new(record, segments, self.wal.partitions.remove(&key).unwrap_or_default(), collected))
+    }
+
+    /// Restores a compacted log from its backup instead of `plan`, if it has one. The WAL has only the recent records of
+    /// such a log, which are of no use without the earlier ones.
+    fn try_seed_from_backup(&mut self, topic: &TopicImage, key: TopicIdPartition, plan: &LogPlan) -> bool {
+        let name = format!("{}-{}", topic.name, key.partition);
+        let Some(LogBackups { newest, known_end, corrupt, has_missing_part }) = self.log_backups.remove(&key) else {
+            if compacted::has_compact_policy(topic) && (plan.log.start > Offset::ZERO || !plan.lost.is_empty()) {
+                self.report.warnings.push(format!("{name} is compacted but has no backup, so it lacks keys"));
+            }
+            return false;
+        };
+        let remedy = if newest.is_some() { "the backup before it is restored" } else { "no other backup is usable" };
+        if has_missing_part {
+            self.report.warnings.push(format!("the newest backup of {name} lacks an object; {remedy}"));
+        } else if newest.is_none() && corrupt.is_empty() {
+            self.report.warnings.push(format!("the first backup of {name} was never finished"));
+        }
+        for (object, reason) in corrupt {
+            self.report
+                .warnings
+                .push(format!("a backup of {name} has the corrupt object {object} ({reason}); {remedy}"));
+            self.report.corrupt_objects.push(object);
+        }
+        // The topic may have stopped being compacted, and have later records in tiered storage or a sequenced stream.
+        let is_durable = !plan.segments.is_empty() || !plan.wal_epochs.is_empty();
+        let Some(backup) = newest.filter(|backup| !is_durable || plan.log.end <= backup.log.end) else { return false };
+        let known_end = plan.lost.iter().map(|lost| lost.end).fold(known_end.max(plan.log.end), Offset::max);
+        let source = RecordSource::Backup(backup.taken_at_ms);
+        self.report.partitions.push(PartitionReport {
+            topic: topic.name.clone(),
+            partition: key.partition,
+            ack: WalAck::Replica,
+            log: backup.log.clone().into(),
+            recovered: vec![(backup.log.clone().into(), source)],
+            lost: Vec::from_iter((backup.log.end < known_end).then(|| (backup.log.end..known_end).into())),
+        });
+        self.seeds.insert(key, Seed { backup: Some(backup.parts), ..Seed::starting_at(backup.log.start) });
+        true
     }
 
     fn add_segment_events(&mut self, subject: EventPartition, plan: &LogPlan) {
@@ -307,7 +355,7 @@ mod tests {
 
     use super::*;
     use crate::backup::format::tests::assert_format;
-    use crate::restore::{ClampedOffset, RecordSource};
+    use crate::restore::ClampedOffset;
 
     #[test]
     fn plan_has_a_stable_format() {

@@ -22,8 +22,8 @@ pub struct RestoreReport {
     pub groups: u64,
     pub offsets: u64,
     pub clamped_offsets: Vec<ClampedOffset>,
-    /// The keys of the corrupt objects in sequenced WAL streams, and of the backups of committed offsets that have no
-    /// valid copy. Their partitions are unknown.
+    /// The keys of the corrupt objects in sequenced WAL streams and in the backups of compacted logs, and of the backups
+    /// of committed offsets that have no valid copy.
     pub corrupt_objects: Vec<String>,
     /// The topics that have records in partitions that the backup does not know, which are not restored. A topic is
     /// named by its ID if the backup does not know it at all.
@@ -69,6 +69,8 @@ pub struct OffsetRange {
 pub enum RecordSource {
     TieredStorage,
     RemoteWal,
+    /// The backup of a compacted log, which has the log as it was at this time, in milliseconds since the Unix epoch.
+    Backup(i64),
 }
 
 /// A committed offset that pointed at lost records and was moved into the restored log.
@@ -113,7 +115,7 @@ impl From<Range<Offset>> for OffsetRange {
 }
 
 binary_struct!(OffsetRange { start, end });
-binary_enum!(RecordSource { TieredStorage = 0, RemoteWal = 1 });
+binary_enum!(RecordSource { TieredStorage = 0, RemoteWal = 1, Backup(taken_at_ms) = 2 });
 binary_struct!(ClampedOffset { group, topic, partition, committed, restored });
 binary_struct!(PartitionReport { topic, partition, ack, log, recovered, lost });
 binary_struct!(RestoreReport {

@@ -11,7 +11,7 @@ use sakia_remote::wal::scan::LocatedSlice;
 
 use crate::backup::format::{BackupObject, StoredRecord};
 
-/// The initial contents of a restored log. It has either `records` or `wal`, or neither.
+/// The initial contents of a restored log. It has at most one of `records`, `wal` and `backup`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Seed {
     pub(super) log_start: Offset,
@@ -25,6 +25,22 @@ pub(super) struct Seed {
     pub(super) records: Vec<StoredRecord>,
     /// The records that follow `local_start` in a plain WAL stream.
     pub(super) wal: Option<WalSlices>,
+    /// The backup of a compacted log.
+    pub(super) backup: Option<SeedParts>,
+}
+
+/// The parts of the backup from which a compacted log is restored.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct SeedParts {
+    /// Whether the objects are in tiered storage, and not in the first WAL bucket.
+    pub(super) is_in_tiered_storage: bool,
+    /// The offset at which the first part starts, which may be below the log start offset.
+    pub(super) start: Offset,
+    pub(super) end: Offset,
+    /// The key and the length of each part, in offset order.
+    pub(super) objects: Vec<(String, u64)>,
+    /// The base offsets of the batches that are restored without their records, in ascending order.
+    pub(super) aborted: Vec<Offset>,
 }
 
 /// The bucket and the name of a WAL stream.
@@ -71,11 +87,15 @@ impl Seed {
             producers: Bytes::new(),
             records: Vec::new(),
             wal: None,
+            backup: None,
         }
     }
 
     /// Returns the log end offset after the seed has been applied.
     pub(super) fn end(&self) -> Offset {
+        if let Some(backup) = &self.backup {
+            return backup.end;
+        }
         let records = OffsetDelta::new(i64::try_from(self.records.len()).expect("the count is encoded as a u32"));
         let last_slice = self.wal.as_ref().and_then(|wal| wal.slices.last());
         last_slice.map_or_else(|| self.local_start.advance(records), |slice| slice.next)
@@ -125,7 +145,8 @@ impl BackupObject for Seed {
     const KIND: u8 = 4;
 }
 
-binary_struct!(Seed { log_start, local_start, epochs, producers, records, wal });
+binary_struct!(Seed { log_start, local_start, epochs, producers, records, wal, backup });
+binary_struct!(SeedParts { is_in_tiered_storage, start, end, objects, aborted });
 binary_struct!(StreamAddress { bucket, incarnation, broker, stream_epoch });
 binary_struct!(WalSlices { stream, leader_epoch, slices });
 binary_struct!(SliceLocation { object, index, base, next, start, end, crc32c, codec, raw_length });
@@ -154,13 +175,21 @@ mod tests {
             producers: "p".into(),
             records: vec![StoredRecord { key: None, value: "v".into() }],
             wal: Some(WalSlices { stream, leader_epoch: LeaderEpoch::new(6), slices: vec![slice] }),
+            backup: Some(SeedParts {
+                is_in_tiered_storage: true,
+                start: base,
+                end: next,
+                objects: vec![("k".to_owned(), 9)],
+                aborted: vec![base],
+            }),
         };
         assert_format(
             &seed,
             "53414b494142414b000104000000000000000a0000000000000014000000010000000600000000000000080000000170
              000000010000000001760101aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa0000000200000000000000030000000600000001
              0000000000000007000000010000000000000014000000000000001e0000000000000002000000000000000300000004
-             0300000005849098ad",
+             030000000501010000000000000014000000000000001e00000001000000016b00000000000000090000000100000000
+             00000014d516783a",
         );
     }
 }

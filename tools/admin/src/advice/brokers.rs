@@ -2,14 +2,14 @@
 
 use super::{Advice, LOAD_PERIOD, Level};
 use crate::format;
-use crate::health::FALLBACK_PARTITIONS;
+use crate::health::{FALLBACK_PARTITIONS, STARVED, checks};
 use crate::metrics::{BrokerMetrics, ClusterMetrics};
 
 const IO_DRIVER: &str = "sakia_io_driver";
 const CERTIFICATE_EXPIRY: &str = "sakia_tls_certificate_expiry_timestamp_seconds";
 const SHARD_PARTITIONS: &str = "sakia_shard_partitions";
 
-pub(super) const PREFIXES: &[&str] = &[FALLBACK_PARTITIONS, IO_DRIVER, CERTIFICATE_EXPIRY, SHARD_PARTITIONS];
+pub(super) const PREFIXES: &[&str] = &[FALLBACK_PARTITIONS, IO_DRIVER, CERTIFICATE_EXPIRY, SHARD_PARTITIONS, STARVED];
 
 /// A shard that is busy for this share of the time is saturated. One below half of it has capacity to spare.
 const SATURATED: f64 = 0.9;
@@ -39,14 +39,29 @@ fn fallback(metrics: &ClusterMetrics) -> Option<Advice> {
     ))
 }
 
+fn is_starved(broker: &BrokerMetrics) -> bool {
+    broker.sum(STARVED) > Some(0.0)
+}
+
+pub(super) fn starvation(metrics: &ClusterMetrics) -> Option<Advice> {
+    let evidence = format!(
+        "Shards of {} were ready to run, but had no CPU, for at least half of the last minute. This delays requests \
+         whatever the settings of the clients.",
+        brokers_where(metrics, is_starved)?
+    );
+    Some(Advice::new(Level::Warning, "Brokers are starved of CPU time", evidence, checks::STARVED_SHARDS.fix))
+}
+
 /// Returns the share of the time for which each shard of a broker was busy.
 fn shard_loads(broker: &BrokerMetrics) -> Vec<f64> {
     let shards = broker.family(SHARD_PARTITIONS).filter_map(|sample| sample.label("shard").parse().ok());
     shards.filter_map(|shard| broker.busy_ratio(Some(shard), LOAD_PERIOD)).collect()
 }
 
+/// A starved shard is busy as well, but more shards would make that worse.
 fn saturation(metrics: &ClusterMetrics) -> Option<Advice> {
-    metrics.brokers.iter().find_map(|broker| saturation_of(broker.id, &shard_loads(broker)))
+    let mut brokers = metrics.brokers.iter().filter(|broker| !is_starved(broker));
+    brokers.find_map(|broker| saturation_of(broker.id, &shard_loads(broker)))
 }
 
 fn saturation_of(broker: i32, loads: &[f64]) -> Option<Advice> {
@@ -98,7 +113,21 @@ fn expiry(metrics: &ClusterMetrics, now_seconds: f64) -> Option<Advice> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::metrics::History;
+
+    #[test]
+    fn starved_broker_is_not_reported_as_saturated() {
+        let advice = |starved: u8| {
+            let history = History::of_totals(0, &[("shard:seconds{shard=\"0\",state=\"busy\"}", &[0.0, 5.0])]);
+            let page = format!("{SHARD_PARTITIONS}{{shard=\"0\"}} 1\n{STARVED}{{shard=\"0\"}} {starved}\n");
+            let broker = BrokerMetrics { id: 1, page, history: history.into() };
+            saturation(&ClusterMetrics::new(vec![broker], Vec::new(), Duration::ZERO))
+        };
+        assert!(advice(0).is_some() && advice(1).is_none());
+    }
 
     #[test]
     fn saturated_shard_is_distinguished_from_a_saturated_broker() {

@@ -13,6 +13,7 @@ use crate::bill::{ClientCost, NEGLIGIBLE_DOLLARS};
 use crate::format;
 
 pub(super) const PREFIX: &str = "sakia_producer_";
+pub(super) const LIMITED: &str = "sakia_producer_limited_connections";
 
 /// The maximum number of producers that get advice. Those with the most bytes are chosen.
 const PRODUCERS_MAX: usize = 10;

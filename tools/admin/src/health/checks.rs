@@ -147,7 +147,8 @@ pub const NO_SPACE: Check = Check {
     id: "full_log_dirs",
     severity: Degraded,
     message: "Log directories are full and reject writes",
-    fix: "Free space, lower the retention, or add a broker and run `sakia cluster rebalance`.",
+    fix: "Set remote.storage.enable=true on large topics, so that brokers can evict the local copies of their \
+          segments. Or run `sakia cluster rebalance`, after adding a broker if all are full, or add disk space.",
 };
 pub const LOW_SPACE: Check =
     Check { id: "low_disk_space", severity: Healthy, message: "Log directories are almost full", fix: NO_SPACE.fix };
@@ -195,6 +196,13 @@ pub const UNKNOWN_BUCKET_SETTINGS: Check = Check {
     severity: Healthy,
     message: "Brokers cannot read the settings of buckets, so the bill assumes the default soft delete of 7 days",
     fix: "Grant them storage.buckets.get, and run `gcloud storage buckets update gs://BUCKET --clear-soft-delete`.",
+};
+pub const STARVED_SHARDS: Check = Check {
+    id: "starved_shards",
+    severity: Degraded,
+    message: "Shards are starved of CPU time, which delays their requests",
+    fix: "Raise or remove the broker's CPU limit, move other processes off its CPUs, or lower the setting shards to \
+          the number of CPUs that it really gets.",
 };
 pub const REACHED_LIMITS: Check = Check {
     id: "reached_limits",

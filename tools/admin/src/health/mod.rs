@@ -34,6 +34,7 @@ const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount"
 const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
 const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
 const STALLED: &str = "sakia_broker_stalled";
+pub(crate) const STARVED: &str = "sakia_shard_starved";
 const UNREACHABLE_PEERS: &str = "sakia_unreachable_brokers";
 const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 const STORE_FOREIGN: &str = "sakia_store_foreign";
@@ -65,6 +66,7 @@ pub const METRICS: &[&str] = &[
     LATE_TRANSACTIONS,
     FULL_LOG_DIRS,
     STALLED,
+    STARVED,
     UNREACHABLE_PEERS,
     STORE_UNAVAILABLE,
     STORE_FOREIGN,
@@ -78,8 +80,9 @@ pub const METRICS: &[&str] = &[
     LIMIT_USAGE,
 ];
 
-/// A log directory with less than this percentage of free space gets a note.
-const LOW_SPACE_PERCENT: i64 = 5;
+/// A log directory with less than this percentage of free space gets a note. Brokers evict tiered segments well
+/// above it, so eviction could not free enough.
+const LOW_SPACE_PERCENT: i64 = 10;
 
 /// The value of [`BROKER_STATE`] while a broker is neither starting nor shutting down.
 pub(crate) const STATE_RUNNING: f64 = 3.0;
@@ -252,6 +255,7 @@ impl Health {
                 LATE_TRANSACTIONS => self.add(checks::HANGING_TRANSACTIONS, counted()),
                 FULL_LOG_DIRS => self.add(checks::NO_SPACE, counted()),
                 STALLED => self.add(checks::STALLED_BROKERS, broker()),
+                STARVED => self.add(checks::STARVED_SHARDS, format!("shard {} of broker {id}", sample.label("shard"))),
                 UNREACHABLE_PEERS => self.add(checks::BROKEN_LINKS, format!("{} from broker {id}", sample.value)),
                 STORE_UNAVAILABLE => self.add(checks::UNAVAILABLE_STORES, store()),
                 STORE_FOREIGN => self.add(checks::FOREIGN_STORES, store()),

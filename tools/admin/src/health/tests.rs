@@ -68,3 +68,19 @@ fn bucket_settings_are_notes_unless_they_delete_tiered_records() {
         assert_eq!(assess(|health| health.check_metrics(2, &page)), format!("{expected} {store} from broker 2"));
     }
 }
+
+#[test]
+fn starved_shard_degrades_the_cluster() {
+    let page = format!("{STARVED}{{shard=\"0\"}} 0\n{STARVED}{{shard=\"1\"}} 1\n");
+    assert_eq!(assess(|health| health.check_metrics(2, &page)), "degraded; starved_shards shard 1 of broker 2");
+}
+
+#[test]
+fn disk_is_noted_only_below_the_level_that_eviction_keeps() {
+    let with_free = |usable_bytes| {
+        let dir = DescribeLogDirsResult { total_bytes: 1000, usable_bytes, ..Default::default() };
+        assess(|health| health.check_log_dirs(1, &[dir]))
+    };
+    assert_eq!([with_free(150), with_free(100)], ["healthy"; 2]);
+    assert!(with_free(99).starts_with("healthy; low_disk_space"));
+}

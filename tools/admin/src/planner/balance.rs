@@ -99,7 +99,7 @@ fn shift_replicas_to(layout: &mut Layout<'_>, step: Step, to: usize) -> bool {
 }
 
 /// Returns whether the replica on `from` can move to `to` without making the partition's racks worse.
-fn can_move(layout: &Layout<'_>, partition: usize, from: usize, to: usize) -> bool {
+pub(super) fn can_move(layout: &Layout<'_>, partition: usize, from: usize, to: usize) -> bool {
     let replicas = layout.replicas(partition);
     let in_rack = |broker| layout.count_in_rack(replicas, broker, Some(from));
     let is_as_good = |&other: &usize| other != from && layout.rank(partition, other) <= layout.rank(partition, from);
@@ -122,7 +122,11 @@ fn shift_leaders(layout: &mut Layout<'_>, step: Step) -> bool {
         cheapest_first(layout, transfers.map(|(at, to)| (at, led_by(layout.replicas(at).to_vec(), to))))
     };
     let hops: Vec<_> = path.windows(2).map(hop).collect();
-    let amount = hops.iter().map(|hop| u64::from_usize(hop.len())).fold(step.amount.min(gap / 2), u64::min);
+    // Each search visits all partitions of several brokers, so brokers that are far from the mean take larger steps.
+    let mean = layout.mean(step.class, |share| share.leaders);
+    let to_mean = leaders(step.from).saturating_sub(mean).min(mean.saturating_sub(leaders(path[0])));
+    let amount = step.amount.max(to_mean / 2).min(gap / 2);
+    let amount = hops.iter().map(|hop| u64::from_usize(hop.len())).fold(amount, u64::min);
     for ((partition, replicas), _) in hops.into_iter().flat_map(|hop| hop.into_iter().zip(0..amount)) {
         layout.assign(partition, replicas);
     }

@@ -16,6 +16,9 @@ use super::layout::{Class, Layout};
 /// Saving this share of the links is worth moving any amount of data. A smaller saving is worth the same share of it.
 const DECISIVE_SAVING: f64 = 0.25;
 
+/// The number of a group's partitions among which the next one to move is chosen. It keeps the planning time linear.
+const CANDIDATES_MAX: usize = 128;
+
 /// Returns a balanced layout, with as few links as are worth the data that must move for them.
 ///
 /// The layout is balanced after the first round, so each further round either removes links or is the last.
@@ -98,14 +101,21 @@ impl<'a> Group<'a> {
         u64::from_usize(self.partitions.len())
     }
 
+    /// Returns the position in the list and the weight of each partition.
+    fn weights(&self) -> impl Iterator<Item = (usize, u64)> {
+        self.partitions.iter().map(|&(_, weight)| weight).enumerate()
+    }
+
     fn add(&mut self, partition: usize, weight: u64) {
         self.partitions.push((partition, weight));
         self.weight += weight;
     }
 
-    fn remove(&mut self, partition: usize, weight: u64) {
-        self.partitions.retain(|&(other, _)| other != partition);
+    /// Moves the partition at this position in the list to another group.
+    fn give(&mut self, position: usize, to: &mut Self) {
+        let (partition, weight) = self.partitions.remove(position);
         self.weight -= weight;
+        to.add(partition, weight);
     }
 
     /// Moves the partitions to the set. Followers that stay keep their places, and new ones take turns to come first.
@@ -141,12 +151,12 @@ fn even_out_counts(layout: &Layout<'_>, groups: &mut [Group<'_>]) {
         let ideal = from.weight.saturating_sub(to.weight) / gap;
         let copies =
             |partition, set: &[usize]| set.iter().filter(|it| !layout.replicas(partition).contains(it)).count();
-        let best = from.partitions.iter().min_by_key(|&&(partition, weight)| {
+        let candidates = from.partitions.iter().enumerate().step_by(from.partitions.len().div_ceil(CANDIDATES_MAX));
+        let best = candidates.min_by_key(|&(_, &(partition, weight))| {
             (weight.abs_diff(ideal), copies(partition, to.set), scatter(partition))
         });
-        let &(partition, weight) = best.expect("the larger group is not empty");
-        from.remove(partition, weight);
-        to.add(partition, weight);
+        let (position, _) = best.expect("the larger group is not empty");
+        from.give(position, to);
     }
 }
 
@@ -160,22 +170,18 @@ fn even_out_weights(mut groups: &mut [Group<'_>]) {
         if gap <= tolerance {
             return;
         }
-        let smallest = to.partitions.iter().copied().min_by_key(|&(_, weight)| weight);
+        let smallest = to.weights().min_by_key(|&(_, weight)| weight);
         let returned = smallest.map_or(0, |(_, weight)| weight);
         // As in `balance`, a difference that is nearly as large as the gap would only reverse it.
-        let narrowing =
-            from.partitions.iter().filter(|(_, weight)| *weight > returned && (weight - returned) * 4 <= gap * 3);
-        let Some(&(partition, weight)) = narrowing.min_by_key(|(_, weight)| (weight - returned).abs_diff(gap / 2))
-        else {
+        let narrowing = from.weights().filter(|(_, weight)| *weight > returned && (weight - returned) * 4 <= gap * 3);
+        let Some((position, _)) = narrowing.min_by_key(|(_, weight)| (weight - returned).abs_diff(gap / 2)) else {
             let heaviest = groups.len() - 1;
             groups = &mut groups[..heaviest];
             continue;
         };
-        from.remove(partition, weight);
-        to.add(partition, weight);
-        if let Some((partition, weight)) = smallest {
-            to.remove(partition, weight);
-            from.add(partition, weight);
+        from.give(position, to);
+        if let Some((position, _)) = smallest {
+            to.give(position, from);
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Brokers and partitions are identified by their positions in the [`Cluster`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::leader_ranking::rack_rank;
@@ -53,6 +54,8 @@ pub(super) struct Layout<'a> {
     pub targets: Vec<usize>,
     /// For each broker, a number that identifies its rack.
     racks: Vec<usize>,
+    /// For each partition, the rank of each broker. Partitions with the same preferred racks share the list.
+    ranks: Vec<Rc<[usize]>>,
     classes: Vec<Class>,
     pinned: Vec<bool>,
     replicas: Vec<Vec<usize>>,
@@ -77,10 +80,16 @@ impl<'a> Layout<'a> {
             }
         };
         let first_in_rack = |at: usize| (0..at).find(|&other| brokers[other].rack == brokers[at].rack).unwrap_or(at);
+        let mut rankings = BTreeMap::<&str, Rc<[usize]>>::new();
+        let ranking = |partition: &'a Partition| {
+            let ranks = brokers.iter().map(|broker| rack_rank(&partition.leader_racks, broker.rack.as_deref()));
+            Rc::clone(rankings.entry(&partition.leader_racks).or_insert_with(|| ranks.collect()))
+        };
         let mut layout = Self {
             cluster,
             targets: (0..brokers.len()).filter(|&broker| brokers[broker].role == Role::Target).collect(),
             racks: (0..brokers.len()).map(first_in_rack).collect(),
+            ranks: partitions.iter().map(ranking).collect(),
             classes: partitions.iter().map(classify).collect(),
             pinned: partitions.iter().map(|partition| partition.is_pinned).collect(),
             replicas: vec![Vec::new(); partitions.len()],
@@ -205,7 +214,7 @@ impl<'a> Layout<'a> {
 
     /// Returns the position of the broker's rack among the partition's preferred leader racks. Lower is better.
     pub(super) fn rank(&self, partition: usize, broker: usize) -> usize {
-        rack_rank(&self.cluster.partitions[partition].leader_racks, self.cluster.brokers[broker].rack.as_deref())
+        self.ranks[partition][broker]
     }
 
     pub(super) fn best_rank(&self, partition: usize, brokers: &[usize]) -> Option<usize> {

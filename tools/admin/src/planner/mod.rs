@@ -9,6 +9,8 @@
 //!
 //! Each step depends only on the layout that it is given, and runs until it finds nothing more to do. Plans are
 //! therefore deterministic, and the plan for the result of a plan is empty.
+//!
+//! [`watch`] uses the same parts to decide on one small step at a time.
 
 mod balance;
 mod followers;
@@ -16,6 +18,7 @@ mod layout;
 mod repair;
 #[cfg(test)]
 mod tests;
+pub mod watch;
 
 use sakia_metadata::replica_sets::FanOut;
 

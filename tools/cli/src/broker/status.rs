@@ -7,6 +7,7 @@ use sakia_admin::metadata::READ_REPLICA;
 use sakia_client::{Client, ClientError, TopicPartition};
 use sakia_metadata::cordon::{CORDONED_LOG_DIRS, covers_all_log_dirs};
 use sakia_metadata::impairment::MAINTENANCE_MODE;
+use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
 
 const REMOTE_WAL: &str = "remote.log.wal.storage.system.enable";
 
@@ -17,6 +18,8 @@ pub(crate) enum BrokerState {
     /// The broker is in maintenance mode, and may also be cordoned.
     Maintenance,
     ReadReplica,
+    /// The broker is not fenced, but cannot be reached.
+    Unresponsive,
     Fenced,
     /// The broker is not registered, but replicas are still assigned to its ID.
     Unregistered,
@@ -29,6 +32,7 @@ impl fmt::Display for BrokerState {
             Self::Cordoned => "cordoned",
             Self::Maintenance => "maintenance",
             Self::ReadReplica => "read replica",
+            Self::Unresponsive => "unresponsive",
             Self::Fenced => "fenced",
             Self::Unregistered => "unregistered",
         })
@@ -40,6 +44,7 @@ pub(crate) struct BrokerDescription {
     pub has_remote_wal: bool,
     /// The bytes that each replica occupies on disk.
     pub sizes: BTreeMap<TopicPartition, u64>,
+    pub log_dirs: Vec<DescribeLogDirsResult>,
 }
 
 impl BrokerDescription {
@@ -64,6 +69,6 @@ impl BrokerDescription {
         } else {
             BrokerState::Active
         };
-        Ok(Self { state, has_remote_wal: is_true(REMOTE_WAL), sizes })
+        Ok(Self { state, has_remote_wal: is_true(REMOTE_WAL), sizes, log_dirs })
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 use sakia_admin::format;
-use sakia_client::{BrokerAddress, Client, check};
+use sakia_client::{BrokerAddress, Client, ClientError, TopicPartition, check};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDir, AlterReplicaLogDirTopic, AlterReplicaLogDirsRequest,
@@ -193,15 +193,28 @@ pub(super) fn move_partition(args: &MoveArgs) -> Result<(), CliError> {
 fn move_to_log_dir(args: &MoveArgs, broker: i32, client: &mut Client) -> Result<(), CliError> {
     let MoveArgs { topic, partition, .. } = args;
     let path = args.to_log_dir.clone().unwrap_or_default();
+    alter_log_dir(client, broker, &(topic.clone(), *partition), &path)?;
+    let value = json!({ "broker": broker, "topic": topic, "partition": partition, "log_dir": path });
+    print(args.connection.output.format(), &value, || {
+        format!("{topic}-{partition} on broker {broker} is moving to {path}\n")
+    })
+}
+
+/// Has the connected broker start to move its replica to another of its log directories.
+pub(crate) fn alter_log_dir(
+    client: &mut Client,
+    broker: i32,
+    (topic, partition): &TopicPartition,
+    path: &str,
+) -> Result<(), ClientError> {
     let topics = vec![AlterReplicaLogDirTopic { name: topic.clone(), partitions: vec![*partition] }];
-    let request = AlterReplicaLogDirsRequest { dirs: vec![AlterReplicaLogDir { path: path.clone(), topics }] };
+    let request = AlterReplicaLogDirsRequest { dirs: vec![AlterReplicaLogDir { path: path.to_owned(), topics }] };
     let replica = format!("{topic}-{partition} on broker {broker}");
     for result in client.call(&request)?.results.iter().flat_map(|topic| &topic.partitions) {
         let is_unknown = result.error_code == ErrorCode::LogDirNotFound.code();
         check(result.error_code, &replica, is_unknown.then_some("the directory is not in that broker's log.dirs"))?;
     }
-    let value = json!({ "broker": broker, "topic": topic, "partition": partition, "log_dir": path });
-    print(args.connection.output.format(), &value, || format!("{replica} is moving to {path}\n"))
+    Ok(())
 }
 
 /// Returns the active brokers in the order of their ids, or only the one with id `only`.

@@ -5,10 +5,10 @@
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use sakia_admin::format::quantity;
+use sakia_admin::format::{self, quantity};
 use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::{BrokerId, Uuid};
@@ -140,8 +140,16 @@ pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
 fn to_json(outcome: RestoreOutcome, report: &RestoreReport) -> Value {
     let range = |range: &OffsetRange| json!({ "start_offset": range.start.get(), "end_offset": range.end.get() });
     let recovered = |(offsets, source): &(OffsetRange, RecordSource)| {
-        let source = if *source == RecordSource::TieredStorage { "tiered_storage" } else { "remote_wal" };
-        json!({ "start_offset": offsets.start.get(), "end_offset": offsets.end.get(), "source": source })
+        let mut value = range(offsets);
+        value["source"] = json!(match source {
+            RecordSource::TieredStorage => "tiered_storage",
+            RecordSource::RemoteWal => "remote_wal",
+            RecordSource::Backup(_) => "backup",
+        });
+        if let RecordSource::Backup(taken_at_ms) = source {
+            value["timestamp_ms"] = json!(taken_at_ms);
+        }
+        value
     };
     let partitions = report.partitions.iter().map(|partition| {
         json!({
@@ -192,12 +200,11 @@ fn to_json(outcome: RestoreOutcome, report: &RestoreReport) -> Value {
 }
 
 fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let age = now.as_secs().saturating_sub(u64::try_from(report.backup_time_ms / 1000).unwrap_or(0));
+    let age = age_of(report.backup_time_ms);
     let rows = report.partitions.iter().map(partition_row);
     let mut lines = vec![
         format!("cluster {}, incarnation {}", report.cluster_id, report.incarnation),
-        format!("metadata backup at index {}, written {age} s ago", report.backup_index),
+        format!("metadata backup at index {}, written {age} ago", report.backup_index),
         table(&["topic", "partition", "ack", "recovered", "lost"], rows).trim_end().to_owned(),
         format!("groups: {}, committed offsets: {}", report.groups, report.offsets),
     ];
@@ -220,7 +227,10 @@ fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
         format!("  {topic}: partitions that were deleted, or created after the backup, are not restored")
     }));
     lines.extend(
-        report.corrupt_objects.iter().map(|key| format!("  unknown topics or groups: object {key} is corrupt")),
+        report
+            .corrupt_objects
+            .iter()
+            .map(|key| format!("  object {key} is corrupt, and its contents are not restored")),
     );
     lines.push(match outcome {
         RestoreOutcome::Restored => format!(
@@ -230,6 +240,12 @@ fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
         RestoreOutcome::DryRun | RestoreOutcome::LossNotAccepted => "nothing was changed".to_owned(),
     });
     lines.join("\n") + "\n"
+}
+
+/// Describes the time that has passed since `time_ms`, in milliseconds since the Unix epoch.
+fn age_of(time_ms: i64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(u64::try_from(time_ms).unwrap_or(0));
+    format::duration(SystemTime::now().duration_since(time).unwrap_or_default())
 }
 
 fn loss_line(TopicLoss { topic, recovered, lost, may_have_lost_later_records }: TopicLoss<'_>) -> String {
@@ -246,7 +262,12 @@ fn partition_row(partition: &PartitionReport) -> Vec<String> {
     let range = |range: &OffsetRange| format!("{}..{}", range.start, range.end);
     let join = |parts: Vec<String>| or_none((!parts.is_empty()).then(|| parts.join(", ")));
     let recovered = partition.recovered.iter().map(|(offsets, source)| {
-        format!("{} ({})", range(offsets), if *source == RecordSource::TieredStorage { "tiered" } else { "WAL" })
+        let source = match source {
+            RecordSource::TieredStorage => "tiered".to_owned(),
+            RecordSource::RemoteWal => "WAL".to_owned(),
+            RecordSource::Backup(taken_at_ms) => format!("backup, {} old", age_of(*taken_at_ms)),
+        };
+        format!("{} ({source})", range(offsets))
     });
     let mut lost: Vec<String> = partition.lost.iter().map(range).collect();
     if partition.ack == WalAck::Replica {

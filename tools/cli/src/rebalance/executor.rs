@@ -107,9 +107,9 @@ pub(super) fn execute(
     }
     drop(progress);
     if rate.is_some() {
-        throttle::remove_replicas(session, snapshot.throttled_topics.iter().map(String::as_str))?;
+        throttle::remove_replicas(session, snapshot.throttled_topics.keys().map(String::as_str))?;
         throttle::set_rate(session, None)?;
-    } else if let Some(topic) = snapshot.throttled_topics.first() {
+    } else if let Some(topic) = snapshot.throttled_topics.keys().next() {
         eprintln!("topic {topic} still has throttled replicas; a run with --throttle removes all throttles in the end");
     }
     check_replicas(session, tasks)

@@ -2,6 +2,7 @@
 //!
 //! All read a `snapshot` of the cluster, have the `planner` compute moves, print a `report`, and pass the moves to the
 //! `executor`. They use only Kafka's admin requests and keep no state, so they can be interrupted and run again.
+//! `watch` repeats a smaller version of this for as long as it runs.
 
 mod executor;
 mod ongoing;
@@ -10,6 +11,7 @@ mod report;
 mod session;
 mod snapshot;
 mod throttle;
+mod watch;
 
 use std::io::{self, IsTerminal};
 
@@ -30,6 +32,7 @@ pub(crate) use reassign::{ReassignArgs, change_replication_factor, reassign};
 use report::Report;
 use session::Session;
 use snapshot::Snapshot;
+use watch::WatchArgs;
 
 /// How often a decommission moves partitions before it fails. Later rounds move those that were created meanwhile.
 const DRAIN_ROUNDS_MAX: usize = 3;
@@ -60,7 +63,19 @@ pub struct RebalanceArgs {
     plan: PlanArgs,
 }
 
-pub(crate) fn rebalance(RebalanceArgs { internal, plan: args }: &RebalanceArgs) -> Result<(), CliError> {
+#[derive(Args)]
+pub struct ClusterRebalanceArgs {
+    #[command(flatten)]
+    watch: WatchArgs,
+    #[command(flatten)]
+    common: RebalanceArgs,
+}
+
+pub(crate) fn rebalance(ClusterRebalanceArgs { watch, common }: &ClusterRebalanceArgs) -> Result<(), CliError> {
+    let RebalanceArgs { internal, plan: args } = common;
+    if watch.watch {
+        return watch::run(watch, args);
+    }
     let mut session = Session::connect(&args.connection)?;
     let snapshot = Snapshot::read(&mut session, None)?;
     let moves = planner::rebalance(&snapshot.cluster);

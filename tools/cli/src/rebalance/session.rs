@@ -1,6 +1,5 @@
 //! A connection to the cluster that outlasts restarts of brokers and controllers, and the requests that use it.
 
-use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -29,24 +28,30 @@ pub(super) type ConfigChange = (&'static str, Option<String>);
 pub(super) struct Session {
     /// `None` after a failure, until the next attempt connects again.
     client: Option<Client>,
-    /// The bootstrap servers and all brokers that have been seen since.
-    addresses: BTreeSet<BrokerAddress>,
+    bootstrap_servers: Vec<BrokerAddress>,
+    /// The brokers to turn to if no bootstrap server responds.
+    brokers: Vec<BrokerAddress>,
     connector: Connector,
 }
 
 impl Session {
     pub(super) fn connect(connection: &ConnectionArgs) -> Result<Self, CliError> {
+        Ok(Self { client: Some(connection.connect()?), ..Self::new(connection)? })
+    }
+
+    /// Returns a session that connects with its first request.
+    pub(super) fn new(connection: &ConnectionArgs) -> Result<Self, CliError> {
         let bootstrap = connection.bootstrap()?;
         Ok(Self {
-            client: Some(connection.connect()?),
-            addresses: bootstrap.addresses.iter().cloned().collect(),
+            client: None,
+            bootstrap_servers: bootstrap.addresses.clone(),
+            brokers: Vec::new(),
             connector: bootstrap.connector.clone(),
         })
     }
 
-    /// Adds brokers to turn to if the connection fails.
-    pub(super) fn add_addresses(&mut self, addresses: impl Iterator<Item = BrokerAddress>) {
-        self.addresses.extend(addresses);
+    pub(super) fn set_brokers(&mut self, brokers: Vec<BrokerAddress>) {
+        self.brokers = brokers;
     }
 
     /// Runs an idempotent operation, and repeats it after transient failures for up to [`RETRY_TIMEOUT`].
@@ -56,7 +61,7 @@ impl Session {
     ) -> Result<T, ClientError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let connect = || self.connector.connect_any(&Vec::from_iter(self.addresses.iter().cloned()));
+            let connect = || self.connector.connect_any(&[&self.bootstrap_servers[..], &self.brokers].concat());
             let result = self.client.take().map_or_else(connect, Ok).and_then(|mut client| {
                 let value = operation(&mut client)?;
                 self.client = Some(client);
@@ -72,6 +77,10 @@ impl Session {
     pub(super) fn alter_topics(&mut self, topics: &[(&str, [ConfigChange; 2])]) -> Result<(), ClientError> {
         let resources: Vec<_> = topics.iter().map(|(topic, changes)| resource(TOPIC, topic, changes)).collect();
         self.run(|client| alter_configs(client, resources.clone()))
+    }
+
+    pub(super) fn alter_broker_defaults(&mut self, changes: &[ConfigChange]) -> Result<(), ClientError> {
+        self.run(|client| alter_configs(client, vec![resource(ResourceType::Broker.to_wire(), "", changes)]))
     }
 
     /// Changes the configs of each live broker for which `is_selected` holds. Only a broker itself accepts them.

@@ -3,16 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_admin::metadata::REMOTE_WAL;
+use sakia_admin::planner::watch::{Immovable, Replica};
 use sakia_admin::planner::{Broker, Cluster, Partition, Role};
 use sakia_client::{BrokerAddress, Client, ClientError, OngoingReassignment, TopicConfigs, TopicPartition};
+use sakia_config::UNCLEAN_ELECTION;
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
-use sakia_metadata::image::WAL_ACK;
+use sakia_metadata::image::{TIERED, WAL_ACK};
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
+use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use super::session::Session;
 use super::throttle::THROTTLED_REPLICAS;
 use crate::broker::{BrokerDescription, BrokerState};
+
+const SEGMENT_BYTES: &str = "segment.bytes";
 
 /// A cluster at one time.
 #[derive(Default)]
@@ -23,14 +28,24 @@ pub(super) struct Snapshot {
     pub states: BTreeMap<i32, BrokerState>,
     /// The reassignments in progress, by the position of their partition in `cluster`.
     pub ongoing: BTreeMap<usize, OngoingReassignment>,
-    /// The topics that have throttled replicas.
-    pub throttled_topics: BTreeSet<String>,
+    /// The partitions whose reassignment could not complete or could lose records.
+    pub immovable: BTreeMap<usize, Immovable>,
+    /// The `segment.bytes` of the tiered partitions.
+    pub tiered_segment_bytes: BTreeMap<usize, u64>,
+    /// The replicas in `cluster` that are on running brokers, and are not in the ISR or are offline.
+    pub out_of_sync: BTreeSet<Replica>,
+    pub offline: BTreeSet<Replica>,
+    /// The topics that have throttled replicas, with the values of [`THROTTLED_REPLICAS`].
+    pub throttled_topics: BTreeMap<String, [String; 2]>,
+    /// The log directories of the running brokers.
+    pub log_dirs: BTreeMap<i32, Vec<DescribeLogDirsResult>>,
 }
 
 #[derive(Default)]
 struct BrokerReports {
     brokers: BTreeMap<i32, (Option<String>, BrokerState)>,
     addresses: Vec<BrokerAddress>,
+    log_dirs: BTreeMap<i32, Vec<DescribeLogDirsResult>>,
     /// The size of the largest replica of each partition.
     sizes: BTreeMap<TopicPartition, u64>,
     /// Whether any broker has a remote WAL. Without one, the configs of the topics have no effect.
@@ -40,19 +55,29 @@ struct BrokerReports {
 impl Snapshot {
     /// Reads the cluster. The broker `leaving` is to be drained or, if there is none, all unregistered brokers are.
     pub(super) fn read(session: &mut Session, leaving: Option<i32>) -> Result<Self, ClientError> {
-        let (snapshot, addresses) = session.run(|client| {
-            let reports = read_brokers(client)?;
+        Self::read_with(session, leaving, |_, error| Err(error))
+    }
+
+    /// Like [`Self::read`], but `on_error` may supply the state of an unfenced broker that could not be read.
+    pub(super) fn read_with(
+        session: &mut Session,
+        leaving: Option<i32>,
+        on_error: impl Fn(i32, ClientError) -> Result<BrokerState, ClientError>,
+    ) -> Result<Self, ClientError> {
+        let (snapshot, reports) = session.run(|client| {
+            let reports = read_brokers(client, &on_error)?;
             let ongoing = client.list_partition_reassignments()?;
             let mut topics = client.metadata(None)?.topics;
             topics.retain(|topic| topic.name.as_deref().is_some_and(|name| name != WAL_METADATA_TOPIC));
             topics.sort_by(|one, other| one.name.cmp(&other.name));
-            let keys = [PREFERRED_LEADER_RACKS, REMOTE_WAL, WAL_ACK, THROTTLED_REPLICAS[0], THROTTLED_REPLICAS[1]];
+            let mut keys = vec![PREFERRED_LEADER_RACKS, REMOTE_WAL, WAL_ACK, UNCLEAN_ELECTION, TIERED, SEGMENT_BYTES];
+            keys.extend(THROTTLED_REPLICAS);
             let names: Vec<&str> = topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
             let configs = client.configs_of_topics(&names, Some(&keys))?;
-            Ok((Self::new(&reports, &topics, &configs, ongoing, leaving), reports.addresses))
+            Ok((Self::new(&reports, &topics, &configs, ongoing, leaving), reports))
         })?;
-        session.add_addresses(addresses.into_iter());
-        Ok(snapshot)
+        session.set_brokers(reports.addresses);
+        Ok(Self { log_dirs: reports.log_dirs, ..snapshot })
     }
 
     fn new(
@@ -80,31 +105,47 @@ impl Snapshot {
             };
             let config = |key: &str| configs.get(key).map_or("", |value| value.trim());
             if THROTTLED_REPLICAS.iter().any(|key| !config(key).is_empty()) {
-                snapshot.throttled_topics.insert(name.clone());
+                snapshot.throttled_topics.insert(name.clone(), THROTTLED_REPLICAS.map(|key| config(key).to_owned()));
             }
+            let is_true = |key: &str| config(key).eq_ignore_ascii_case("true");
             let has_object_ack = config(WAL_ACK) == "object";
             for partition in &topic.partitions {
+                let at = snapshot.cluster.partitions.len();
                 let key = (name.clone(), partition.partition_index);
                 // Metadata lists the read replicas after the assigned replicas.
                 let mut replicas = partition.replica_nodes.clone();
                 replicas.retain(|id| state(*id) != BrokerState::ReadReplica);
                 // Without a leader, a new replica can get the records only from the object store.
                 let mut is_pinned = partition.leader_id < 0 && !has_object_ack;
+                let in_sync_count = replicas.iter().filter(|id| partition.isr_nodes.contains(id)).count();
+                if is_pinned {
+                    snapshot.immovable.insert(at, Immovable::NoLeader);
+                } else if !has_object_ack && is_true(UNCLEAN_ELECTION) && in_sync_count < 2 {
+                    snapshot.immovable.insert(at, Immovable::UncleanElection);
+                }
+                if is_true(TIERED)
+                    && let Ok(bytes) = config(SEGMENT_BYTES).parse()
+                {
+                    snapshot.tiered_segment_bytes.insert(at, bytes);
+                }
                 if let Some(ongoing) = ongoing.remove(&key) {
                     ids.extend(&ongoing.replicas);
                     replicas = ongoing.replicas.iter().copied().filter(|id| !ongoing.removing.contains(id)).collect();
                     let is_awaited = |id: &i32| is_down(id) && role(*id) == Role::Keep;
                     // A stand-in is being removed, and waits for any of the assigned replicas.
                     is_pinned |= ongoing.adding.iter().any(is_awaited) || replicas.iter().all(is_awaited);
-                    snapshot.ongoing.insert(snapshot.cluster.partitions.len(), ongoing);
+                    snapshot.ongoing.insert(at, ongoing);
                 }
+                let running = replicas.iter().filter(|id| !is_down(id)).map(|&id| (at, id));
+                snapshot.out_of_sync.extend(running.clone().filter(|(_, id)| !partition.isr_nodes.contains(id)));
+                snapshot.offline.extend(running.filter(|(_, id)| partition.offline_replicas.contains(id)));
                 ids.extend(&replicas);
                 snapshot.cluster.partitions.push(Partition {
                     replicas,
                     bytes: reports.sizes.get(&key).copied().unwrap_or(0),
                     leader_racks: config(PREFERRED_LEADER_RACKS).to_owned(),
                     uses_remote_wal: reports.has_remote_wal
-                        && (has_object_ack || config(REMOTE_WAL).eq_ignore_ascii_case("true"))
+                        && (has_object_ack || is_true(REMOTE_WAL))
                         && !is_internal(name),
                     is_pinned,
                     topic: key.0,
@@ -126,19 +167,45 @@ impl Snapshot {
         partitions.filter(|(at, _)| self.current_replicas(*at).contains(&broker)).map(|(_, it)| it).collect()
     }
 
+    /// Returns the topic and the index of the partition at this position.
+    pub(super) fn key(&self, partition: usize) -> TopicPartition {
+        let partition = &self.cluster.partitions[partition];
+        (partition.topic.clone(), partition.index)
+    }
+
+    /// Returns whether the brokers have the same states, and the partitions the same replicas and reassignments.
+    pub(super) fn has_same_assignment(&self, other: &Self) -> bool {
+        let is_same =
+            |(one, other): (&Partition, &Partition)| one.index == other.index && one.replicas == other.replicas;
+        self.states == other.states
+            && self.ongoing == other.ongoing
+            && self.cluster.partitions.len() == other.cluster.partitions.len()
+            && self.cluster.partitions.iter().zip(&other.cluster.partitions).all(is_same)
+    }
+
     /// Returns the replicas that the partition at this position has now.
     pub(super) fn current_replicas(&self, partition: usize) -> &[i32] {
         self.ongoing.get(&partition).map_or(&self.cluster.partitions[partition].replicas, |ongoing| &ongoing.replicas)
     }
 }
 
-fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
+fn read_brokers(
+    client: &mut Client,
+    on_error: impl Fn(i32, ClientError) -> Result<BrokerState, ClientError>,
+) -> Result<BrokerReports, ClientError> {
     let mut reports = BrokerReports::default();
     for broker in client.describe_cluster()?.brokers {
         let mut state = BrokerState::Fenced;
         if !broker.is_fenced {
             let address = BrokerAddress::advertised(broker.broker_id, &broker.host, broker.port)?;
-            let status = BrokerDescription::read(broker.broker_id, &mut client.connect_to(&address)?)?;
+            let id = broker.broker_id;
+            let status = match client.connect_to(&address).and_then(|mut it| BrokerDescription::read(id, &mut it)) {
+                Ok(status) => status,
+                Err(error) => {
+                    reports.brokers.insert(id, (broker.rack, on_error(id, error)?));
+                    continue;
+                }
+            };
             state = status.state;
             reports.has_remote_wal |= status.has_remote_wal;
             for (partition, size) in status.sizes.into_iter().filter(|_| state != BrokerState::ReadReplica) {
@@ -146,6 +213,7 @@ fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
                 *largest = size.max(*largest);
             }
             reports.addresses.push(address);
+            reports.log_dirs.insert(broker.broker_id, status.log_dirs);
         }
         reports.brokers.insert(broker.broker_id, (broker.rack, state));
     }
@@ -153,10 +221,23 @@ fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use sakia_protocol::messages::metadata::MetadataResponsePartition;
 
     use super::*;
+
+    /// Returns a snapshot of one partition of a topic with these configs. Brokers 1 and 2 are active, and 3 is fenced.
+    pub(in crate::rebalance) fn snapshot_of(
+        partition: MetadataResponsePartition,
+        configs: &[(&str, &str)],
+    ) -> Snapshot {
+        let states = [BrokerState::Active, BrokerState::Active, BrokerState::Fenced];
+        let reports = BrokerReports { brokers: (1..).zip(states.map(|it| (None, it))).collect(), ..Default::default() };
+        let topic =
+            MetadataResponseTopic { name: Some("t".to_owned()), partitions: vec![partition], ..Default::default() };
+        let configs = configs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
+        Snapshot::new(&reports, &[topic], &BTreeMap::from([("t".to_owned(), configs)]), Vec::new(), None)
+    }
 
     /// Returns a snapshot of one partition. Brokers 1 and 2 are active, 3 is fenced and 4 is a read replica.
     fn snapshot(leader_id: i32, ack: &str, adding: Option<i32>, leaving: Option<i32>) -> Snapshot {

@@ -11,7 +11,8 @@ use super::session::Session;
 pub(super) const THROTTLED_REPLICAS: [&str; 2] =
     ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"];
 
-const THROTTLED_RATES: [&str; 2] = ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
+pub(super) const THROTTLED_RATES: [&str; 2] =
+    ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
 
 /// Sets the rate of every live broker, or removes it for `None`.
 pub(super) fn set_rate(session: &mut Session, rate: Option<u64>) -> Result<(), ClientError> {

@@ -23,6 +23,10 @@ zones:
   - {name: zone-c, number: 3, brokers: 1, controllers: 1}
 zoneLabel: topology.kubernetes.io/zone
 clusterDomain: cluster.local
+# Set this if pods have IPv6 addresses, with or without IPv4 addresses.
+ipv6: false
+# With `required`, two brokers never share a Kubernetes node, nor do two controllers. `preferred` lets them share one.
+antiAffinity: required
 
 wal:
   # The remote WAL, such as s3://my-bucket/wal?region=eu-west-1. Without one, followers replicate directly.
@@ -36,6 +40,35 @@ listeners:
   client: PLAINTEXT
   internal: PLAINTEXT
   controller: PLAINTEXT
+  # This one has no default, and `external.enabled` requires it.
+  external: ""
+
+# The listener EXTERNAL, for clients outside Kubernetes. Each broker gets a Service, and NAME-bootstrap leads to any.
+external:
+  enabled: false
+  # NodePort      Clients connect to the broker's Kubernetes node. The port is `nodePortBase` plus the broker's ID.
+  # LoadBalancer  Clients connect to port 9095 of the broker's own load balancer.
+  type: NodePort
+  # 30000 or 31000. The bootstrap port is 92 higher.
+  nodePortBase: 30000
+  # The host that clients are told to connect to, such as $(POD_NAME).kafka.example.com. A LoadBalancer requires it.
+  # The default is the IP address of the Kubernetes node.
+  host: ""
+  # The annotations of each Service, in which $(POD_NAME) is the name of the Service.
+  annotations: {}
+  # The address ranges that the load balancers and the NetworkPolicy admit. By default, they admit all addresses.
+  sourceRanges: []
+
+# Admits only the release's own pods and these peers, which have the form of `from` in a NetworkPolicy. It needs a
+# network plugin that enforces policies, and does not restrict outgoing connections.
+networkPolicy:
+  enabled: false
+  # The peers of `listeners.client`. The default is all pods of the namespace.
+  clients: [{podSelector: {}}]
+  # The peers that may scrape the nodes.
+  monitoring: []
+  # The peers of the console. `kubectl port-forward` needs no entry.
+  console: []
 
 # The nodes' listener for the metrics and the probes. It serves HTTPS if `config` has a key below `http.ssl.`.
 # Without a token, a scraper must use the IP address of a pod, as the ServiceMonitors do, or a name that
@@ -56,6 +89,12 @@ seccomp:
   # The path of tools/packages/docker/seccomp.json below /var/lib/kubelet/seccomp on every Kubernetes node. If it is
   # set, a node that cannot use io_uring does not start.
   localhostProfile: ""
+  # A DaemonSet that writes the profile to the Kubernetes nodes on which brokers or controllers can run.
+  installer:
+    enabled: false
+    # It runs as root and mounts `directory`, so its namespace must allow privileged pods. The default is the release's.
+    namespace: ""
+    directory: /var/lib/kubelet/seccomp
 
 # The brokers' service account. Annotate it with the cloud identity that may use the buckets.
 serviceAccount:
@@ -67,9 +106,6 @@ serviceAccount:
 brokers:
   # Config keys for brokers only.
   config: {}
-  # The host that clients are told to connect to, such as $(POD_NAME).kafka.example.com. The default is the pod's DNS
-  # name, which resolves only inside Kubernetes.
-  advertisedHost: ""
   # A broker sizes its shards and its memory budget for the limits. Without a limit, it assumes the whole machine.
   # It pins its shards if the kubelet's static CPU manager gives it exclusive CPUs. For that, keep the requests equal to
   # the limits, and ask for a whole number of at least 4 CPUs. See docs/operations/cpu-pinning.md.
@@ -79,7 +115,9 @@ brokers:
   storage:
     # The class must provide ext4 or XFS, and have `volumeBindingMode: WaitForFirstConsumer`.
     className: ""
+    # Each drive has one claim of this size, and one log directory.
     size: 100Gi
+    drives: 1
   # How long a node may take to start, and to shut down cleanly.
   startupSeconds: 1800
   terminationGracePeriodSeconds: 120
@@ -111,8 +149,8 @@ controllers:
   tolerations: []
   priorityClassName: ""
 
-# The web console, which docs/CONSOLE.md describes. It is a client of `listeners.client`, so it must be able to reach
-# `brokers.advertisedHost`. With the default values, it has no login and shows no records.
+# The web console, which docs/CONSOLE.md describes. It is a client of `listeners.client`. With the default values, it
+# has no login and shows no records.
 console:
   enabled: true
   # The console's keys and Kafka's client properties. The chart sets the addresses and `security.protocol`. Add the
@@ -123,6 +161,23 @@ console:
   # The limit includes the process that decodes records.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+
+# Runs `sakia cluster rebalance --watch`, which docs/operations/rebalance.md describes. It is a client of
+# `listeners.client`.
+rebalancer:
+  enabled: false
+  # Further options, such as [--throttle, 100MB, --dead-after, 30m] or [--dry-run].
+  args: []
+  # Kafka's client properties, and the Secrets to which they refer, as for the console.
+  config: {}
+  secrets: []
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 1Gi}
   podAnnotations: {}
   podLabels: {}

@@ -29,6 +29,7 @@ use sakia_network::handler_memory::{ELEMENT_BYTES, INLINE_ELEMENTS_MAX};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::{Decode, Reader, WireError, decode_leading};
+use sakia_replica::coordinators::lag::LAG_CLIENT_ID_PREFIX;
 use sakia_security::authorizer::OperationSet;
 
 use super::errors::ErrorCodes;
@@ -156,12 +157,13 @@ impl<R: Rule> Responder<R> {
 ///
 /// Such a request must not wait for the memory of clients. A transactional Produce, for example, keeps its memory until
 /// another broker has verified its partitions.
-fn is_from_broker(context: &ApiContext, request: &Request) -> bool {
+pub(super) fn is_from_broker(context: &ApiContext, request: &Request) -> bool {
     let is_broker_request = match request.api_key {
         ApiKey::WriteTxnMarkers | ApiKey::Relay => true,
         ApiKey::AddPartitionsToTxn => request.api_version >= ADD_PARTITIONS_BROKER_VERSION,
         // The replica ID is the first field in every version.
         ApiKey::ListOffsets => Reader::new(&request.body()).i32().is_ok_and(|replica_id| replica_id >= 0),
+        ApiKey::DescribeLag => request.client_id.as_deref().is_some_and(|id| id.starts_with(LAG_CLIENT_ID_PREFIX)),
         _ => false,
     };
     is_broker_request

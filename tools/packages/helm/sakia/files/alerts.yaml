@@ -93,6 +93,35 @@ groups:
           summary: "A log directory of {{ $labels.instance }} is full."
           runbook: docs/operations/alerts.md#sakialogdirectoryfull
 
+      - alert: SakiaLogDirectoryFilling
+        expr: sakia_log_dir_free_bytes{job=~"sakia.*"} / sakia_log_dir_size_bytes{job=~"sakia.*"} < 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.log_dir }} of {{ $labels.instance }} has less than 10% of its space free."
+          runbook: docs/operations/alerts.md#sakialogdirectoryfilling
+
+      - alert: SakiaDriveSlow
+        expr: |
+          max by (job, instance, log_dir) (
+            rate(sakia_drive_request_seconds_total{job=~"sakia.*"}[5m])
+            / rate(sakia_drive_requests_total{job=~"sakia.*"}[5m]) > 0.1)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The drive of {{ $labels.log_dir }} on {{ $labels.instance }} takes over 100 ms per request."
+          runbook: docs/operations/alerts.md#sakiadriveslow
+
+      - alert: SakiaDriveStalled
+        expr: |
+          min_over_time(sakia_drive_requests_in_flight{job=~"sakia.*"}[2m]) > 0
+          and sum without (operation) (rate(sakia_drive_bytes_total{job=~"sakia.*"}[2m])) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The drive of {{ $labels.log_dir }} on {{ $labels.instance }} completes no requests."
+          runbook: docs/operations/alerts.md#sakiadrivestalled
+
       - alert: SakiaCompactionFailing
         expr: kafka_log_logcleanermanager_uncleanable_partitions_count{job=~"sakia.*"} > 0
         for: 15m
@@ -177,6 +206,31 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} is more than 90% busy."
           runbook: docs/operations/alerts.md#sakiashardsaturated
+
+      - alert: SakiaShardStarved
+        expr: avg_over_time(sakia_shard_starved{job=~"sakia.*"}[5m]) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} is starved of CPU time."
+          runbook: docs/operations/alerts.md#sakiashardstarved
+
+      - alert: SakiaConsumerLagging
+        # The range bridges the gap between two series when the group's coordinator moves.
+        expr: max by (job, group, topic) (max_over_time(sakia_group_lag_seconds{job=~"sakia.*"}[2m])) > 900
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The group {{ $labels.group }} is more than 15 minutes behind in {{ $labels.topic }}."
+          runbook: docs/operations/alerts.md#sakiaconsumerlagging
+
+      - alert: SakiaLimitAlmostReached
+        expr: sakia_limit_usage_ratio{job=~"sakia.*"} >= 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses at least 80% of {{ $labels.setting }}."
+          runbook: docs/operations/alerts.md#sakialimitalmostreached
 
       - alert: SakiaTieredLogGap
         expr: sakia_tier_partitions_with_gaps{job=~"sakia.*"} > 0

@@ -32,6 +32,48 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{ .Values.serviceAccount.name | default (ternary (include "sakia.name" .) "default" .Values.serviceAccount.create) }}
 {{- end }}
 
+{{- define "sakia.image" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{/* The fields that the specs of all pods have. */}}
+{{- define "sakia.podDefaults" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . | quote }}
+  {{- end }}
+{{- end }}
+{{- with .Values.podSecurityContext }}
+securityContext:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The fields that the security contexts of all containers have. */}}
+{{- define "sakia.restrictions" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities:
+  drop: [ALL]
+{{- end }}
+
+{{/* With PreferDualStack, a Service gets each address family that Kubernetes has, even if that is only IPv6. */}}
+{{- define "sakia.ipFamilyPolicy" -}}
+ipFamilyPolicy: {{ if .Values.ipv6 }}PreferDualStack{{ else }}SingleStack{{ end }}
+{{- end }}
+
+{{/* Not empty if the external listener admits clients that have not authenticated. */}}
+{{- define "sakia.isExternalAnonymous" -}}
+{{- $protocol := .Values.listeners.external -}}
+{{- $config := merge (dict) (.Values.brokers.config | default dict) (.Values.config | default dict) -}}
+{{- $clientAuth := get $config "listener.name.external.ssl.client.auth" | default (get $config "ssl.client.auth") -}}
+{{- if or (eq $protocol "PLAINTEXT") (and (eq $protocol "SSL") (ne $clientAuth "required")) }}true{{ end -}}
+{{- end }}
+
 {{/* HTTP or HTTPS. Takes `root` and `role`. */}}
 {{- define "sakia.scheme" -}}
 {{ ternary "HTTPS" "HTTP" (regexMatch "(?m)^http\\.ssl\\." (include "sakia.properties" .)) }}
@@ -60,6 +102,28 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{- end -}}
 {{- if eq (int $brokers) 0 -}}
   {{- fail "at least one zone needs a broker" -}}
+{{- end -}}
+{{- $external := .Values.external -}}
+{{- if and $external.enabled (not .Values.listeners.external) -}}
+  {{- fail "external.enabled needs a security protocol; set listeners.external, for example to SASL_SSL" -}}
+{{- end -}}
+{{- if and $external.enabled (eq $external.type "LoadBalancer") -}}
+  {{- if not (regexMatch "\\$\\((POD_NAME|SAKIA_NODE_ID)\\)" $external.host) -}}
+    {{- fail "each load balancer needs its own name; set external.host, for example to $(POD_NAME).example.com" -}}
+  {{- end -}}
+  {{- if and (include "sakia.isExternalAnonymous" .) (not $external.sourceRanges) -}}
+    {{- fail "a load balancer can be public; use SASL_SSL in listeners.external, or set external.sourceRanges" -}}
+  {{- end -}}
+{{- end -}}
+{{- /* A load balancer has a NodePort too, and its source ranges do not apply to that. */ -}}
+{{- $needsPolicy := or (eq $external.type "NodePort") (include "sakia.isExternalAnonymous" .) -}}
+{{- if and $external.enabled $external.sourceRanges $needsPolicy -}}
+  {{- if not .Values.networkPolicy.enabled -}}
+    {{- fail "only a NetworkPolicy can apply external.sourceRanges to a NodePort; set networkPolicy.enabled" -}}
+  {{- end -}}
+{{- end -}}
+{{- if and .Values.seccomp.installer.enabled (not (regexMatch "^\\w[\\w.-]*$" .Values.seccomp.localhostProfile)) -}}
+  {{- fail "seccomp.installer needs a file name without a directory in seccomp.localhostProfile, such as sakia.json" -}}
 {{- end -}}
 {{- end }}
 
@@ -91,15 +155,18 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{- $replicas := min 3 $brokers -}}
 {{- $minIsr := ternary 2 1 (eq (int $replicas) 3) -}}
 {{- $walUrl := $values.wal.url | default (join "," $buckets) -}}
-{{- $protocols := $values.listeners -}}
+{{- $protocols := list -}}
+{{- range $listener := list "client" "internal" "controller" "external" -}}
+  {{- if or (ne $listener "external") (and $values.external.enabled (eq $.role "broker")) -}}
+    {{- $protocols = append $protocols (printf "%s:%s" (upper $listener) (get $values.listeners $listener)) -}}
+  {{- end -}}
+{{- end -}}
 
 {{- $config := dict
   "process.roles" .role
   "controller.quorum.voters" (join "," $voters)
-  "listener.security.protocol.map"
-    (printf "CLIENT:%s,INTERNAL:%s,CONTROLLER:%s" $protocols.client $protocols.internal $protocols.controller)
-  "log.dirs" "/var/lib/sakia/data"
-  "http.host" "0.0.0.0"
+  "listener.security.protocol.map" (join "," $protocols)
+  "http.host" (ternary "0.0.0.0" "::" (empty $values.ipv6))
   "http.port" 9644
   "io.driver" (ternary "auto" "io_uring" (empty $values.seccomp.localhostProfile))
   "config.providers" "env,dir"
@@ -115,7 +182,7 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
   {{- $_ := set $config "listeners" "CONTROLLER://:9093" -}}
 {{- else -}}
   {{- $config = merge $config (dict
-    "listeners" "CLIENT://:9092,INTERNAL://:9094"
+    "listeners" (print "CLIENT://:9092,INTERNAL://:9094" (ternary ",EXTERNAL://:9095" "" $values.external.enabled))
     "inter.broker.listener.name" "INTERNAL"
     "offsets.topic.replication.factor" $replicas
     "remote.log.metadata.topic.replication.factor" $replicas
@@ -141,42 +208,52 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{- include "sakia.formatProperties" $config -}}
 {{- end }}
 
-{{/* The properties file of the console. */}}
-{{- define "sakia.consoleProperties" -}}
-{{- $name := include "sakia.name" . -}}
-{{- $domain := include "sakia.domain" . -}}
+{{/* The properties file of the console or the rebalancer. Takes `root`, `component` and further `defaults`. */}}
+{{- define "sakia.clientProperties" -}}
+{{- $name := include "sakia.name" .root -}}
+{{- $domain := include "sakia.domain" .root -}}
 
 {{- /* Unlike the bootstrap Service, the name of a pod also leads to a broker that is not ready. */ -}}
 {{- $brokers := list -}}
-{{- range .Values.zones -}}
+{{- range .root.Values.zones -}}
   {{- if .brokers -}}
     {{- $pod := printf "%s-broker-zone%d-%d" $name (int .number) (mul .number 100) -}}
     {{- $brokers = append $brokers (printf "%s.%s-brokers.%s:9092" $pod $name $domain) -}}
   {{- end -}}
 {{- end -}}
 
-{{- $config := dict
+{{- $config := merge (dict
   "bootstrap.servers" (join "," (sortAlpha $brokers))
-  "security.protocol" .Values.listeners.client
-  "console.listen" "0.0.0.0:8080"
-  "console.allowed.hosts"
-    (printf "%[1]s-console.%[2]s,%[1]s-console.%[2]s.svc,%[1]s-console.%[3]s" $name .Release.Namespace $domain)
+  "security.protocol" .root.Values.listeners.client
   "config.providers" "dir"
   "config.providers.dir.class" "org.apache.kafka.common.config.provider.DirectoryConfigProvider"
--}}
-{{- range $key, $value := .Values.console.config -}}
+) .defaults -}}
+{{- range $key, $value := (get .root.Values .component).config -}}
   {{- $_ := set $config $key $value -}}
 {{- end -}}
 {{- $properties := include "sakia.formatProperties" $config -}}
-
-{{- /* The console would not start in these cases. */ -}}
 {{- $protocol := get $config "security.protocol" | upper -}}
 {{- if and (hasPrefix "SASL" $protocol) (not (regexMatch "(?m)^sasl\\." $properties)) -}}
-  {{- fail "the console needs its own sasl.* keys in console.config; add them, or set console.enabled to false" -}}
+  {{- $fix := printf "add them, or set %s.enabled to false" .component -}}
+  {{- fail (printf "the %[1]s needs its own sasl.* keys in %[1]s.config; %[2]s" .component $fix) -}}
 {{- end -}}
+{{- $properties -}}
+{{- end }}
+
+{{/* The properties file of the console. */}}
+{{- define "sakia.consoleProperties" -}}
+{{- $service := printf "%s-console" (include "sakia.name" .) -}}
+{{- $defaults := dict
+  "console.listen" (ternary "0.0.0.0:8080" "[::]:8080" (empty .Values.ipv6))
+  "console.allowed.hosts"
+    (printf "%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[3]s" $service .Release.Namespace (include "sakia.domain" .))
+-}}
+{{- $properties := include "sakia.clientProperties" (dict "root" . "component" "console" "defaults" $defaults) -}}
+
+{{- /* The console would not start in this case. */ -}}
 {{- $hasKeystore := regexMatch "(?m)^ssl\\.(keystore|key)\\." $properties -}}
 {{- $isProtected := regexMatch "(?m)^console\\.(auth\\.token=|ssl\\.client\\.auth=required)" $properties -}}
-{{- if and (eq $protocol "SSL") $hasKeystore (not $isProtected) -}}
+{{- if and (regexMatch "(?mi)^security\\.protocol=SSL$" $properties) $hasKeystore (not $isProtected) -}}
   {{- fail "all visitors would act with the console's certificate; set console.auth.token in console.config" -}}
 {{- end -}}
 {{- $properties -}}

@@ -7,6 +7,7 @@ metadata:
   labels:
     {{- include "sakia.labels" . | nindent 4 }}
 spec:
+  {{- include "sakia.ipFamilyPolicy" . | nindent 2 }}
   selector:
     {{- include "sakia.selector" . | nindent 4 }}
     app.kubernetes.io/component: broker
@@ -25,6 +26,7 @@ metadata:
     app.kubernetes.io/component: {{ $role }}
 spec:
   clusterIP: None
+  {{- include "sakia.ipFamilyPolicy" $ | nindent 2 }}
   publishNotReadyAddresses: true
   selector:
     {{- include "sakia.selector" $ | nindent 4 }}

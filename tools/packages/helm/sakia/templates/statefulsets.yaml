@@ -9,6 +9,15 @@ zone. Their ordinals begin at the zone's first node ID, so that the ordinal of a
 {{- $context := dict "root" $ "role" $role }}
 {{- $scheme := include "sakia.scheme" $context }}
 {{- $host := printf "$(POD_NAME).%s-%ss.%s" $name $role (include "sakia.domain" $) }}
+{{- $external := and $isBroker $.Values.external.enabled }}
+{{- /* The claims are data, data-2, ..., and their mount points /var/lib/sakia, /var/lib/sakia-2, ... */}}
+{{- $driveSuffixes := list }}
+{{- $logDirs := list }}
+{{- range $index := until (int ($values.storage.drives | default 1)) }}
+{{- $suffix := ternary "" (printf "-%d" (add1 $index)) (eq $index 0) }}
+{{- $driveSuffixes = append $driveSuffixes $suffix }}
+{{- $logDirs = append $logDirs (printf "/var/lib/sakia%s/data" $suffix) }}
+{{- end }}
 {{- range $zone := $.Values.zones }}
 {{- $replicas := int (get $zone (printf "%ss" $role)) }}
 {{- if $replicas }}
@@ -53,21 +62,10 @@ spec:
       {{- if $isBroker }}
       serviceAccountName: {{ include "sakia.serviceAccount" $ }}
       {{- end }}
-      automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "sakia.podDefaults" $ | nindent 6 }}
       terminationGracePeriodSeconds: {{ int $values.terminationGracePeriodSeconds }}
       {{- with $values.priorityClassName }}
       priorityClassName: {{ . }}
-      {{- end }}
-      {{- with $.Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . | quote }}
-        {{- end }}
-      {{- end }}
-      {{- with $.Values.podSecurityContext }}
-      securityContext:
-        {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with $values.nodeSelector }}
       nodeSelector:
@@ -86,18 +84,18 @@ spec:
                     operator: In
                     values: [{{ $zone.name | quote }}]
         podAntiAffinity:
+          {{- $peers := set (include "sakia.selector" $ | fromYaml) "app.kubernetes.io/component" $role }}
+          {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $peers) }}
+          {{- if eq $.Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            {{- list $term | toYaml | nindent 12 }}
+          {{- else }}
           preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels:
-                    {{- include "sakia.selector" $ | nindent 20 }}
-                    app.kubernetes.io/component: {{ $role }}
+            {{- list (dict "weight" 100 "podAffinityTerm" $term) | toYaml | nindent 12 }}
+          {{- end }}
       containers:
         - name: sakia
-          image: "{{ $.Values.image.repository }}:{{ $.Values.image.tag | default $.Chart.AppVersion }}"
-          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          {{- include "sakia.image" $ | nindent 10 }}
           args: [server, --config, /etc/sakia/config/{{ $role }}.properties]
           env:
             - name: POD_NAME
@@ -108,11 +106,26 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+            # Unlike the ConfigMap, a variable cannot change without the pod's mounts.
+            - name: SAKIA_LOG_DIRS
+              value: {{ join "," $logDirs }}
             {{- if $isBroker }}
             - name: SAKIA_BROKER_RACK
               value: {{ $zone.name | quote }}
+            {{- $advertised := printf "CLIENT://%[1]s:9092,INTERNAL://%[1]s:9094" $host }}
+            {{- if $external }}
+            - name: HOST_IP
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.hostIP
+            {{- /* A broker's ID has three digits, so appending it to the thousands adds it to the base. */}}
+            {{- $nodePort := printf "%d$(SAKIA_NODE_ID)" (div $.Values.external.nodePortBase 1000) }}
+            {{- $port := ternary $nodePort "9095" (eq $.Values.external.type "NodePort") }}
+            {{- $externalHost := $.Values.external.host | default "$(HOST_IP)" }}
+            {{- $advertised = printf "%s,EXTERNAL://%s:%s" $advertised $externalHost $port }}
+            {{- end }}
             - name: SAKIA_ADVERTISED_LISTENERS
-              value: CLIENT://{{ $values.advertisedHost | default $host }}:9092,INTERNAL://{{ $host }}:9094
+              value: {{ $advertised }}
             # The address for commands that run in the pod. Unlike the loopback address, it is in the certificate.
             - name: SAKIA_BOOTSTRAP_SERVER
               value: {{ $host }}:9092
@@ -138,6 +151,9 @@ spec:
             {{- if $isBroker }}
             - {name: client, containerPort: 9092}
             - {name: internal, containerPort: 9094}
+            {{- if $external }}
+            - {name: external, containerPort: 9095}
+            {{- end }}
             {{- else }}
             - {name: controller, containerPort: 9093}
             {{- end }}
@@ -160,10 +176,7 @@ spec:
           resources:
             {{- toYaml $values.resources | nindent 12 }}
           securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
+            {{- include "sakia.restrictions" $ | nindent 12 }}
             seccompProfile:
               {{- with $.Values.seccomp.localhostProfile }}
               type: Localhost
@@ -172,7 +185,9 @@ spec:
               type: RuntimeDefault
               {{- end }}
           volumeMounts:
-            - {name: data, mountPath: /var/lib/sakia}
+            {{- range $driveSuffixes }}
+            - {name: data{{ . }}, mountPath: /var/lib/sakia{{ . }}}
+            {{- end }}
             - {name: config, mountPath: /etc/sakia/config, readOnly: true}
             {{- range $index, $secret := $.Values.secrets }}
             - {name: secret-{{ $index }}, mountPath: /etc/sakia/secrets/{{ $secret }}, readOnly: true}
@@ -187,8 +202,9 @@ spec:
             secretName: {{ $secret | quote }}
         {{- end }}
   volumeClaimTemplates:
+    {{- range $driveSuffixes }}
     - metadata:
-        name: data
+        name: data{{ . }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with $values.storage.className }}
@@ -197,6 +213,7 @@ spec:
         resources:
           requests:
             storage: {{ $values.storage.size }}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,0 +1,474 @@
+//! Publishes the lag of the groups that a shard coordinates.
+//!
+//! The shard periodically sends its groups' committed offsets to the partitions' leaders in DescribeLag requests. The
+//! lag therefore does not depend on the consumers, and keeps rising after they have died. An offset that several groups
+//! have committed is sent once, and a shard without offsets sends nothing.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{TaskPriority, maybe_yield, now, sleep, spawn};
+use sakia_metrics::{Counter, Description, Gauges, LABEL_BYTES_MAX, Unit, declare_metrics, label_value, metric};
+use sakia_network::peer::PeerClient;
+use sakia_protocol::codec::Decode;
+use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicId, TopicIdPartition};
+use sakia_protocol::messages::describe_lag::{DescribeLagRequest, LagOffset, OffsetLag};
+use sakia_remote::cost::ZoneRelation;
+use tracing::debug;
+use usize_cast::FromUsize;
+
+use super::group::GroupRuntime;
+use super::step::OperationCost;
+use crate::metrics::cost::CostMetrics;
+use crate::metrics::{summed_over_shards, to_gauge_value};
+use crate::pacing::pace;
+use crate::partition::lag::UNDATED_OFFSETS_MAX;
+use crate::replica_manager::PeerPool;
+
+/// The names of all lag metrics begin with this.
+pub const LAG_METRICS_PREFIX: &str = "sakia_group_lag_";
+
+/// The client ID of a monitor begins with this, which distinguishes its requests from those of clients.
+pub const LAG_CLIENT_ID_PREFIX: &str = "sakia-lag-";
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The number of pairs of a group and a topic that a shard publishes. It omits those that are the least behind.
+pub const LAG_SERIES_MAX: usize = 1_000;
+
+/// The number of committed offsets that a shard samples, which bounds its memory and its traffic. It omits the pairs
+/// of a group and a topic that come after them, in the order of the offsets topic's partitions and of the group IDs.
+const SAMPLED_OFFSETS_MAX: usize = 50_000;
+
+/// The number of distinct high watermarks that are kept per partition. They cover at least eight minutes.
+const HIGH_WATERMARKS_MAX: usize = 17;
+
+/// The approximate size of a request and its response without any offsets.
+const HEADER_BYTES: usize = 45;
+
+/// The number of offsets in one request, which is small enough for a shard to encode and decode without yielding.
+const OFFSETS_PER_REQUEST: usize = 1_000;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+const fn per_group_and_topic(name: &'static str) -> Description {
+    metric(name).labels(&["group", "topic"]).series_max(usize::MAX)
+}
+
+declare_metrics! {
+    /// The lag of the groups that this broker coordinates.
+    #[derive(Clone)]
+    pub struct GroupLagMetrics {
+        /// Offsets between a group's committed offsets and the high watermarks, summed over the topic's partitions.
+        /// Transaction markers count as well. The group's coordinator measures it every 30 seconds.
+        offsets: Gauges = per_group_and_topic("sakia_group_lag_offsets"),
+        /// The age of the oldest record of the topic that the group has not committed, by the record's timestamp.
+        age: Gauges = per_group_and_topic("sakia_group_lag_seconds").unit(Unit::Thousandth),
+        /// Pairs of a group and a topic that have no lag series, because 1,000 others on their shard are further
+        /// behind, or because the shard has more than 50,000 committed offsets.
+        omitted: Gauges = summed_over_shards("sakia_group_lag_omitted_series"),
+        /// Counts the requests to leaders in other zones, and their responses.
+        cross_zone_bytes: Counter => |registry| CostMetrics::new(registry).control_bytes,
+    }
+}
+
+/// A group ID and a topic name.
+type GroupTopic = [String; 2];
+
+/// The offsets that a group has committed in one topic.
+struct TopicOffsets {
+    names: GroupTopic,
+    partitions: Vec<(PartitionIndex, i64)>,
+}
+
+/// A partition and an offset in it.
+type Position = (TopicIdPartition, i64);
+
+/// The order is that of urgency: by age, and then by the number of offsets.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Lag {
+    age_ms: i64,
+    offsets: i64,
+}
+
+impl Lag {
+    /// Combines the partitions of a topic whose lag is known. Returns `None` if there are none.
+    fn total(partitions: impl Iterator<Item = Self>) -> Option<Self> {
+        partitions.reduce(|a, b| Self { age_ms: a.age_ms.max(b.age_ms), offsets: a.offsets.saturating_add(b.offsets) })
+    }
+}
+
+/// What is known about one position.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+struct Sample {
+    lag: Lag,
+    /// If it is false, the age is only the time for which the monitor has seen the record wait.
+    is_age_known: bool,
+    /// Whether retention has deleted the record at the position.
+    is_deleted: bool,
+}
+
+impl Sample {
+    /// Returns whether the age can be extrapolated, so that the leader need not look up the same record again.
+    fn is_dated(&self) -> bool {
+        self.is_age_known && self.lag.age_ms > 0 && !self.is_deleted
+    }
+
+    /// Returns the sample as it is `elapsed_ms` later, if the leader has not responded.
+    fn extrapolate(mut self, elapsed_ms: i64) -> Self {
+        if self.lag.age_ms > 0 || (!self.is_age_known && self.lag.offsets > UNDATED_OFFSETS_MAX) {
+            self.lag.age_ms = self.lag.age_ms.saturating_add(elapsed_ms);
+        }
+        self
+    }
+
+    /// Returns the sample that follows this one. Offsets that retention has deleted do not count.
+    ///
+    /// A record's timestamp can be much older than its append. The age is therefore at most `since_append_ms`, and it
+    /// does not rise faster than time passes.
+    fn update(self, committed: i64, described: &OffsetLag, elapsed_ms: i64, since_append_ms: Option<i64>) -> Self {
+        let offsets = described.high_watermark.saturating_sub(committed.max(described.log_start_offset)).max(0);
+        let (age_ms, is_age_known) = if offsets == 0 {
+            (0, true)
+        } else if described.lag_ms < 0 {
+            (self.extrapolate(elapsed_ms).lag.age_ms, self.is_age_known && self.lag.age_ms > 0)
+        } else if self.is_age_known {
+            (described.lag_ms.min(self.lag.age_ms.saturating_add(elapsed_ms)), true)
+        } else {
+            (described.lag_ms, true)
+        };
+        let age_ms = since_append_ms.map_or(age_ms, |limit| age_ms.min(limit));
+        Self { lag: Lag { age_ms, offsets }, is_age_known, is_deleted: committed < described.log_start_offset }
+    }
+}
+
+/// A partition's recent high watermarks, each with the time at which it was last seen, oldest first.
+#[derive(Default)]
+struct HighWatermarks(VecDeque<(i64, i64)>);
+
+impl HighWatermarks {
+    fn record(&mut self, high_watermark: i64, now_ms: i64) {
+        self.0.retain(|(earlier, _)| *earlier < high_watermark);
+        if self.0.len() == HIGH_WATERMARKS_MAX {
+            self.0.pop_front();
+        }
+        self.0.reserve_exact(1);
+        self.0.push_back((high_watermark, now_ms));
+    }
+
+    /// Returns the time since `offset` was last seen at or beyond the high watermark.
+    fn since_append_ms(&self, offset: i64, now_ms: i64) -> Option<i64> {
+        self.0.iter().rfind(|(high_watermark, _)| *high_watermark <= offset).map(|(_, seen_ms)| now_ms - seen_ms)
+    }
+}
+
+/// Measures and publishes the lag of one shard's groups.
+pub struct GroupLagMonitor {
+    groups: Rc<GroupRuntime>,
+    metrics: GroupLagMetrics,
+    peers: PeerPool,
+    /// At most [`SAMPLED_OFFSETS_MAX`] entries.
+    samples: BTreeMap<Position, Sample>,
+    /// The partitions of `samples`.
+    high_watermarks: BTreeMap<TopicIdPartition, HighWatermarks>,
+    /// The time of `samples`, by the monotonic clock.
+    sampled_at_ms: i64,
+    /// At most [`LAG_SERIES_MAX`] entries.
+    published: BTreeMap<GroupTopic, Lag>,
+}
+
+impl GroupLagMonitor {
+    pub fn new(groups: Rc<GroupRuntime>, metrics: GroupLagMetrics) -> Self {
+        let client_id = format!("{LAG_CLIENT_ID_PREFIX}{}", groups.replicas.config.node_id);
+        Self {
+            groups,
+            metrics,
+            peers: PeerPool::new(client_id, TaskPriority::Background),
+            samples: BTreeMap::new(),
+            high_watermarks: BTreeMap::new(),
+            sampled_at_ms: 0,
+            published: BTreeMap::new(),
+        }
+    }
+
+    pub async fn run(mut self) {
+        loop {
+            sleep(SAMPLE_INTERVAL).await;
+            let (topics, unsampled) = self.committed_offsets().await;
+            self.sample(&topics).await;
+            self.publish(topics, unsampled).await;
+        }
+    }
+
+    /// Returns the committed offsets in the topics that exist, and the number of pairs beyond [`SAMPLED_OFFSETS_MAX`].
+    async fn committed_offsets(&self) -> (Vec<(TopicId, TopicOffsets)>, usize) {
+        let mut topics = Vec::new();
+        let mut budget = SAMPLED_OFFSETS_MAX;
+        let mut omitted = 0;
+        for key in self.groups.loaded_partitions() {
+            let read = self.groups.read(&key, OperationCost::Scan, move |coordinator| {
+                let offsets = coordinator.committed_offsets();
+                Snapshot::new(offsets.map(|(group, topic, index, it)| (group, topic, index, it.offset)), budget)
+            });
+            let Some((_, snapshot)) = read.await else { continue };
+            omitted += snapshot.omitted;
+            for (position, offsets) in snapshot.topics.into_iter().enumerate() {
+                budget -= offsets.partitions.len();
+                let [_, name] = &offsets.names;
+                if let Some(id) = self.groups.replicas.with_image(|image| Some(image.topic_named(name)?.id)) {
+                    topics.push((id, offsets));
+                }
+                pace(position).await;
+            }
+            maybe_yield().await;
+        }
+        (topics, omitted)
+    }
+
+    /// Replaces the samples. A position whose leader does not respond keeps its previous one, which grows older.
+    async fn sample(&mut self, topics: &[(TopicId, TopicOffsets)]) {
+        let now_ms = to_gauge_value(now().as_duration().as_millis());
+        let elapsed_ms = now_ms - std::mem::replace(&mut self.sampled_at_ms, now_ms);
+        let responses = self.query_leaders(topics).await;
+        let mut samples = BTreeMap::new();
+        let mut high_watermarks = BTreeMap::new();
+        for (count, position) in positions_of(topics).enumerate() {
+            pace(count).await;
+            let (key, committed) = position;
+            let history =
+                high_watermarks.entry(key).or_insert_with(|| self.high_watermarks.remove(&key).unwrap_or_default());
+            let previous = self.samples.get(&position).copied();
+            let query = self.query_for(position);
+            let sample = if let Some(described) = responses.get(&query) {
+                history.record(described.high_watermark, now_ms);
+                let lag_ms = if query == position { described.lag_ms } else { -1 };
+                let described = OffsetLag { lag_ms, ..*described };
+                let since_append_ms = history.since_append_ms(committed, now_ms);
+                Some(previous.unwrap_or_default().update(committed, &described, elapsed_ms, since_append_ms))
+            } else {
+                previous.map(|previous| previous.extrapolate(elapsed_ms))
+            };
+            samples.extend(sample.map(|sample| (position, sample)));
+        }
+        self.samples = samples;
+        self.high_watermarks = high_watermarks;
+    }
+
+    /// Returns what to ask the leader about a position. It describes an offset beyond the log's end without a read.
+    fn query_for(&self, position: Position) -> Position {
+        if self.samples.get(&position).is_some_and(Sample::is_dated) { (position.0, i64::MAX) } else { position }
+    }
+
+    /// Returns the responses of the leaders, by the result of [`Self::query_for`].
+    async fn query_leaders(&self, topics: &[(TopicId, TopicOffsets)]) -> BTreeMap<Position, OffsetLag> {
+        let replicas = &self.groups.replicas;
+        let mut by_leader: BTreeMap<BrokerId, BTreeSet<Position>> = BTreeMap::new();
+        for (count, position) in positions_of(topics).enumerate() {
+            if let Some((leader, _)) = replicas.metadata().leader_of(&position.0) {
+                by_leader.entry(leader).or_default().insert(self.query_for(position));
+            }
+            pace(count).await;
+        }
+        let mut queries = Vec::new();
+        for (leader, positions) in by_leader {
+            let Some(client) = self.peers.client(replicas, leader) else { continue };
+            let is_cross_zone = replicas.metadata().zone_of(leader) == ZoneRelation::Other;
+            let traffic = is_cross_zone.then(|| self.metrics.cross_zone_bytes.clone());
+            queries.push(spawn(TaskPriority::Background, query_leader(client, positions, traffic)));
+        }
+        let mut responses = BTreeMap::new();
+        for query in queries {
+            for (count, (position, described)) in query.await.into_iter().enumerate() {
+                responses.insert(position, described);
+                pace(count).await;
+            }
+        }
+        responses
+    }
+
+    /// Replaces the published series with those of the `topics` that are furthest behind.
+    async fn publish(&mut self, topics: Vec<(TopicId, TopicOffsets)>, mut omitted: usize) {
+        let mut worst = BTreeSet::new();
+        for (topic_id, offsets) in topics {
+            let total = Lag::total(offsets.positions(topic_id).filter_map(|it| Some(self.samples.get(&it)?.lag)));
+            worst.extend(total.map(|lag| (lag, offsets.names)));
+            if worst.len() > LAG_SERIES_MAX {
+                worst.pop_first();
+                omitted += 1;
+            }
+            maybe_yield().await;
+        }
+        let current = worst.into_iter().map(|(lag, names)| (names, lag)).collect();
+        let previous = std::mem::replace(&mut self.published, current);
+        for names in previous.keys().filter(|names| !self.published.contains_key(*names)) {
+            self.metrics.offsets.remove(&labels(names));
+            self.metrics.age.remove(&labels(names));
+            maybe_yield().await;
+        }
+        // No handles are kept, because the previous shard of a coordinator that has moved removes the same series.
+        for (names, lag) in &self.published {
+            self.metrics.offsets.with(&labels(names)).set(lag.offsets);
+            self.metrics.age.with(&labels(names)).set(lag.age_ms);
+            maybe_yield().await;
+        }
+        self.metrics.omitted.with(&[&self.groups.replicas.id.index().to_string()]).set(to_gauge_value(omitted));
+    }
+}
+
+impl TopicOffsets {
+    fn positions(&self, topic_id: TopicId) -> impl Iterator<Item = Position> {
+        self.partitions.iter().map(move |&(partition, offset)| (TopicIdPartition { topic_id, partition }, offset))
+    }
+}
+
+fn labels(names: &GroupTopic) -> [&str; 2] {
+    names.each_ref().map(String::as_str)
+}
+
+fn positions_of(topics: &[(TopicId, TopicOffsets)]) -> impl Iterator<Item = Position> {
+    topics.iter().flat_map(|(topic_id, offsets)| offsets.positions(*topic_id))
+}
+
+/// An ID that is too long for a label ends in a hash of the whole ID, so that each group has its own series.
+fn group_label(group: &str) -> String {
+    if group.len() <= LABEL_BYTES_MAX {
+        return label_value(Some(group.as_bytes())).into_owned();
+    }
+    let suffix = format!("~{:08x}", crc32c::crc32c(group.as_bytes()));
+    format!("{}{suffix}", &group[..group.floor_char_boundary(LABEL_BYTES_MAX - suffix.len())])
+}
+
+/// The committed offsets in one partition of the offsets topic.
+struct Snapshot {
+    topics: Vec<TopicOffsets>,
+    /// The number of pairs of a group and a topic that did not fit.
+    omitted: usize,
+}
+
+impl Snapshot {
+    /// Takes whole pairs from `offsets`, which are ordered by group and topic, up to a total of `offsets_max` offsets.
+    fn new<'a>(offsets: impl Iterator<Item = (&'a str, &'a str, i32, i64)>, offsets_max: usize) -> Self {
+        let mut topics = Vec::<TopicOffsets>::new();
+        let mut pairs = 0;
+        let mut last_names = None;
+        // A client commits a negative offset to say that it has none.
+        let valid = offsets.filter_map(|(group, topic, index, offset)| {
+            Some((group, topic, PartitionIndex::from_wire(index).filter(|_| offset >= 0)?, offset))
+        });
+        for (count, (group, topic, partition, offset)) in valid.enumerate() {
+            let is_new = last_names.replace((group, topic)) != Some((group, topic));
+            pairs += usize::from(is_new);
+            if count < offsets_max {
+                if is_new {
+                    topics.push(TopicOffsets { names: [group_label(group), topic.to_owned()], partitions: Vec::new() });
+                }
+                topics.last_mut().expect("the topic has been added").partitions.push((partition, offset));
+            } else if count == offsets_max && !is_new {
+                topics.pop();
+            }
+        }
+        Self { omitted: pairs - topics.len(), topics }
+    }
+}
+
+/// Sends one request at a time, and stops at the first that fails. Adds the bytes of both directions to `traffic`.
+async fn query_leader(
+    client: Rc<PeerClient>,
+    positions: BTreeSet<Position>,
+    traffic: Option<Counter>,
+) -> Vec<(Position, OffsetLag)> {
+    let to_wire =
+        |&(key, offset): &Position| LagOffset { topic_id: key.topic_id, partition_index: key.partition.get(), offset };
+    let mut lags = Vec::new();
+    let mut positions = positions.into_iter();
+    while positions.len() > 0 {
+        let chunk: Vec<_> = positions.by_ref().take(OFFSETS_PER_REQUEST).collect();
+        let request = DescribeLagRequest { offsets: chunk.iter().map(to_wire).collect() };
+        let response = match client.call(&request, 0, REQUEST_TIMEOUT).await {
+            Ok(response) => response,
+            Err(error) => {
+                debug!(%error, "failed to query a leader for the lag of groups");
+                break;
+            }
+        };
+        if let Some(traffic) = &traffic {
+            traffic.add(u64::from_usize(HEADER_BYTES + chunk.len() * (LagOffset::SIZE_MIN + OffsetLag::SIZE_MIN)));
+        }
+        lags.extend(chunk.into_iter().zip(response.lags).filter(|(_, described)| described.high_watermark >= 0));
+    }
+    lags
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL_MS: i64 = 30_000;
+    const HOUR_MS: i64 = 3_600_000;
+
+    /// Returns the sample after `previous` in a log with the offsets 40 to 99.
+    fn next(previous: Sample, committed: i64, lag_ms: i64) -> Sample {
+        previous.update(committed, &OffsetLag { high_watermark: 100, log_start_offset: 40, lag_ms }, INTERVAL_MS, None)
+    }
+
+    #[test]
+    fn only_offsets_that_are_in_the_log_count() {
+        let lags = [0, 70, 100, i64::MAX].map(|committed| next(Sample::default(), committed, -1).lag);
+        assert_eq!(lags, [60, 30, 0, 0].map(|offsets| Lag { age_ms: 0, offsets }));
+    }
+
+    #[test]
+    fn unknown_age_rises_unless_the_only_offset_may_be_a_marker() {
+        let age = |offsets: i64, ms| next(next(Sample::default(), 100 - offsets, ms), 100 - offsets, -1).lag.age_ms;
+        assert_eq!([age(2, -1), age(1, 700), age(1, -1), age(2, 0)], [30_000, 30_700, 0, 0]);
+    }
+
+    #[test]
+    fn age_is_looked_up_until_it_is_known_and_again_once_the_record_is_deleted() {
+        let guessed = next(next(Sample::default(), 50, -1), 50, -1);
+        let known = next(guessed, 50, HOUR_MS);
+        assert_eq!(known.lag.age_ms, HOUR_MS);
+        let samples = [guessed, known, next(known, 50, -1), next(Sample::default(), 39, HOUR_MS)];
+        assert_eq!(samples.map(|sample| sample.is_dated()), [false, true, true, false]);
+    }
+
+    #[test]
+    fn old_timestamps_count_only_from_the_append() {
+        let mut history = HighWatermarks::default();
+        for (high_watermark, now_ms) in [(50, 0), (60, 10), (60, 20), (100, 30)] {
+            history.record(high_watermark, now_ms);
+        }
+        let described = OffsetLag { high_watermark: 100, log_start_offset: 0, lag_ms: HOUR_MS };
+        let age = |offset| Sample::default().update(offset, &described, 10, history.since_append_ms(offset, 30));
+        assert_eq!([49, 50, 60, 99].map(|offset| age(offset).lag.age_ms), [HOUR_MS, 30, 10, 10]);
+        assert_eq!(next(age(60), 60, HOUR_MS).lag.age_ms, 10 + INTERVAL_MS);
+        (101..200).for_each(|high_watermark| history.record(high_watermark, high_watermark));
+        assert_eq!(history.0.len(), HIGH_WATERMARKS_MAX);
+    }
+
+    #[test]
+    fn total_needs_a_known_partition() {
+        let lag = |age_ms, offsets| Lag { age_ms, offsets };
+        assert_eq!(Lag::total([lag(10, 1), lag(30, 2)].into_iter()), Some(lag(30, 3)));
+        assert_eq!(Lag::total(std::iter::empty()), None);
+    }
+
+    #[test]
+    fn pairs_beyond_the_bound_are_omitted_whole() {
+        let offsets = [("a", "t", 0, 5), ("a", "u", 0, -1), ("b", "t", 0, 5), ("b", "t", 1, 5), ("c", "t", 0, 5)];
+        let counts = [0, 1, 2, 3, 4].map(|offsets_max| {
+            let snapshot = Snapshot::new(offsets.into_iter(), offsets_max);
+            (snapshot.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>(), snapshot.omitted)
+        });
+        assert_eq!(counts, [(0, 3), (1, 2), (1, 2), (3, 1), (4, 0)]);
+    }
+
+    #[test]
+    fn long_group_ids_have_distinct_labels() {
+        let prefix = "é".repeat(LABEL_BYTES_MAX / 2);
+        let [first, second] = ["1", "2"].map(|suffix| group_label(&format!("{prefix}{suffix}")));
+        assert!(first != second && first.len() <= LABEL_BYTES_MAX, "{first}");
+        assert_eq!(group_label(&prefix), prefix);
+    }
+}

@@ -1,0 +1,54 @@
+//! A shard's part in eviction, which frees a filling log directory by deleting local copies of tiered segments.
+//!
+//! The control thread collects the evictable segments of all shards, selects the oldest, and has each shard evict its
+//! share. See docs/design/deletion.md.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::rc::Rc;
+
+use sakia_io::{TaskPriority, maybe_yield, try_join_bounded};
+use sakia_log::EvictableSegment;
+use sakia_protocol::ids::{Offset, TopicIdPartition};
+
+use super::registry::PartitionRegistry;
+use crate::partition::Partition;
+
+/// The number of partitions whose segments a shard deletes at once. Freeing a large file can take seconds.
+const CONCURRENT_EVICTIONS: usize = 8;
+
+/// Returns the evictable segments in the directory at position `log_dir` of `log.dirs`. Those of a partition are in
+/// offset order.
+pub(super) async fn find_evictable(
+    partitions: Rc<PartitionRegistry>,
+    log_dir: usize,
+) -> Vec<(TopicIdPartition, EvictableSegment)> {
+    let mut evictable = Vec::new();
+    for partition in partitions.keys().iter().filter_map(|key| partitions.get(key)) {
+        if partition.log_dir().index == log_dir {
+            let segments = partition.log().evictable_segments(partition.remote_log().local_deletion_limit());
+            evictable.extend(segments.into_iter().map(|segment| (partition.key(), segment)));
+        }
+        maybe_yield().await;
+    }
+    evictable
+}
+
+/// Evicts the segments of each partition that end at or below its offset, and waits until their space is free.
+pub(super) async fn evict(partitions: Rc<PartitionRegistry>, ends: BTreeMap<TopicIdPartition, Offset>) {
+    let evictions = ends.into_iter().filter_map(|(key, end)| Some(evict_partition(partitions.get(&key)?, end)));
+    let Ok(()) = try_join_bounded(TaskPriority::Background, CONCURRENT_EVICTIONS, evictions).await;
+}
+
+async fn evict_partition(partition: Rc<Partition>, end: Offset) -> Result<(), Infallible> {
+    let log = partition.log();
+    // The topic's config or the log may have changed since the segments were selected.
+    let end = end.min(partition.remote_log().local_deletion_limit());
+    let selected = log.evictable_segments(end);
+    if let Err(error) = log.evict_segments(end).await {
+        partition.log_dir().report_error(partition.key(), &error);
+    }
+    let evicted = selected.iter().filter(|segment| segment.next <= log.first_segment_base_offset());
+    partition.replica().on_evicted(evicted.map(|segment| segment.bytes).sum());
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! A filling disk deletes its local copies of tiered segments, oldest first, and nothing else.
+
+use sakia_io::sim::sample_seeds;
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
+
+use crate::checkers::checks;
+use crate::checkers::history::Acks;
+use crate::harness::{MINUTE, SECOND};
+use crate::tests::log::log_dirs::acknowledged;
+use crate::tests::tiered::tier::Fixture;
+use crate::workloads::consumer::FetchSource;
+use crate::workloads::producer::Workload;
+
+const CAPACITY_BYTES: u64 = 6 << 20;
+const EVICTED_BYTES: &str = "sakia_log_evicted_bytes_total";
+const FULL_DIRS: &str = "sakia_log_dirs_full";
+
+/// Local retention never applies with these configs.
+const CONFIGS: [(&str, &str); 2] = [("local.retention.bytes", "-2"), ("internal.segment.bytes", "65536")];
+
+/// Starts two brokers with small disks, and a producer that writes about 500 KB/s.
+fn start(seed: u64, configs: &[(&'static str, &'static str)]) -> Fixture {
+    let broker_configs = [("log.dir.reserved.bytes", "1048576"), ("remote.log.manager.task.interval.ms", "100")];
+    let fixture = Fixture::idle(seed, 2, 2, &[&CONFIGS, configs].concat(), &broker_configs);
+    for disk in fixture.cluster.brokers.iter().map(|broker| broker.machine.disk()) {
+        disk.set_capacity(CAPACITY_BYTES);
+    }
+    fixture
+}
+
+fn write(fixture: &Fixture, topic: &str) {
+    let tp = (topic.to_owned(), 0);
+    fixture.start_producer(Workload { value_bytes: 3000..5000, ..Workload::steady(&tp, topic, Acks::All) });
+}
+
+#[test]
+fn writes_continue_beyond_the_size_of_the_disk_and_every_record_stays_readable() {
+    for seed in sample_seeds(1..=4) {
+        let mut fixture = start(seed, &[]);
+        write(&fixture, "cold");
+        let cluster = &fixture.cluster;
+        let has_evicted = cluster.poll_until(MINUTE, || {
+            assert_eq!(cluster.metric(FULL_DIRS, ""), 0, "seed {seed}");
+            cluster.brokers.iter().all(|broker| broker.metric(EVICTED_BYTES, "") > CAPACITY_BYTES / 2)
+        });
+        assert!(has_evicted, "seed {seed}");
+        for used_bytes in cluster.brokers.iter().map(|broker| broker.machine.disk().used_bytes()) {
+            assert!(used_bytes > CAPACITY_BYTES / 4 * 3, "seed {seed}: more than necessary was evicted: {used_bytes}");
+        }
+        assert_eq!(fixture.offset(EARLIEST), 0);
+        fixture.finish();
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn older_segments_of_an_idle_topic_are_evicted_before_those_of_a_busy_one() {
+    let fixture = start(1, &[]);
+    let configs = [&CONFIGS[..], &[("remote.storage.enable", "true")]].concat();
+    fixture.cluster.create_topic("busy", 1, 2, &configs);
+    fixture.start_producer(Workload {
+        value_bytes: 3000..5000,
+        records_max: 300,
+        ..Workload::steady(&fixture.tp, "early", Acks::All)
+    });
+    fixture.cluster.world.run_for(5 * SECOND);
+    write(&fixture, "busy");
+    // Slow deletions must not make a broker evict the same amount again while it waits.
+    fixture.cluster.brokers.iter().for_each(|broker| broker.machine.disk().slow_deletions(SECOND / 20));
+    let local_start = |topic: &str| fixture.offset_of(&(topic.to_owned(), 0), EARLIEST_LOCAL);
+    assert!(fixture.cluster.poll_until(MINUTE, || local_start("cold") > 100));
+    assert_eq!(local_start("busy"), 0);
+    assert!(fixture.cluster.poll_until(MINUTE, || local_start("busy") > 0));
+}
+
+#[test]
+#[ignore = "slow"]
+fn full_disks_evict_nothing_that_is_not_tiered_and_recover_once_the_topic_is() {
+    let mut fixture = start(1, &[("remote.storage.enable", "false")]);
+    write(&fixture, "cold");
+    assert!(fixture.cluster.poll_until(MINUTE, || fixture.cluster.metric(FULL_DIRS, "") > 0));
+    fixture.cluster.world.run_for(20 * SECOND);
+    assert_eq!(fixture.cluster.metric(EVICTED_BYTES, ""), 0);
+
+    let before = acknowledged(&fixture.history, &fixture.tp);
+    fixture.alter("remote.storage.enable", "true");
+    assert!(fixture.cluster.poll_until(MINUTE, || acknowledged(&fixture.history, &fixture.tp) > before + 500));
+    checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+    fixture.read_all(FetchSource::Leader);
+    fixture.finish();
+}
+
+#[test]
+#[ignore = "slow"]
+fn segments_of_a_topic_that_no_longer_copies_them_are_not_evicted() {
+    let fixture = start(1, &[]);
+    write(&fixture, "cold");
+    fixture.cluster.world.run_for(3 * SECOND);
+    fixture.alter("remote.log.copy.disable", "true");
+    assert!(fixture.cluster.poll_until(MINUTE, || fixture.cluster.metric(FULL_DIRS, "") > 0));
+    assert_eq!(fixture.cluster.metric(EVICTED_BYTES, ""), 0);
+}
