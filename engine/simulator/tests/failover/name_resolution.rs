@@ -10,7 +10,7 @@ use crate::faults::name_resolution::FIRST_SERVER_DOWN;
 use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
-use crate::workloads::producer::Workload;
+use crate::workloads::producer::{self, Workload};
 
 /// Allows for an election and a session timeout, but not for a lookup of five seconds.
 const FAILOVER_BOUND: Duration = Duration::from_secs(4);
@@ -41,7 +41,12 @@ fn assert_prompt_failover(cluster: &mut Cluster, tp: &TopicPartition) {
     cluster.crash_broker(leader, Crash::Kill);
     let history = History::new();
     let workload = Workload { records_max: 1, ..Workload::steady(tp, "writer", Acks::All) };
-    cluster.spawn_producer(&history, workload);
+    // The client would wait up to a second before each request to the dead broker, whatever the cluster does.
+    let mut hosts = cluster.hosts();
+    hosts.remove(leader);
+    let producing =
+        producer::run(KafkaClient::new("writer", &hosts), history.clone(), workload, cluster.world.random());
+    cluster.spawn_awaited(&history, producing);
     let is_written = cluster.poll_until(FAILOVER_BOUND, || history.running.get() == 0);
     assert!(is_written, "acks=all writes did not resume");
     assert_eq!(history.with(tp, |partition| partition.acknowledged), 1);
