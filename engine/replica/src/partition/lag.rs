@@ -17,7 +17,7 @@ const INDEX_ERROR_MS: i64 = 1_000;
 const INDEX_ERROR_DIVISOR: i64 = 20;
 
 /// This many offsets at the end of the local log are read rather than dated by the time index. They may all be
-/// transaction markers, which some consumers never commit, and whose age would rise for ever.
+/// transaction markers, which some consumers never commit, and whose age would rise forever.
 const TRAILING_MARKERS_MAX: i64 = 8;
 
 /// This many offsets at the end of a log get no age if they cannot be read. A transaction leaves one marker there.

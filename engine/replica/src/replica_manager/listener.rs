@@ -60,6 +60,9 @@ pub trait ReplicaListener {
     /// The topics were removed from the metadata image.
     fn on_topics_deleted(self: Rc<Self>, _topics: Arc<BTreeSet<String>>) {}
 
+    /// The config of some topic may have changed. The topic need not have a partition on this shard.
+    fn on_topic_configs_changed(self: Rc<Self>) {}
+
     /// A dynamic config of this broker has changed.
     fn on_broker_config_changed(self: Rc<Self>, _config: &BrokerConfig) {}
 

@@ -73,6 +73,7 @@ impl ReplicaManager {
         }
         self.queue_owned(self.keys_in_image().into_iter().chain(self.logs.locations.keys()));
         self.on_brokers_changed();
+        self.partitions.listeners.notify(ReplicaListener::on_topic_configs_changed);
         self.reconcile_queue.wake();
     }
 
@@ -92,6 +93,9 @@ impl ReplicaManager {
                 }
                 Event::TopicDeleted(event) => {
                     deleted.insert(event.name.clone());
+                }
+                Event::ConfigsSet(ConfigsSet { resource: ConfigResource::Topic(_), .. }) => {
+                    self.partitions.listeners.notify(ReplicaListener::on_topic_configs_changed);
                 }
                 Event::ConfigsSet(ConfigsSet {
                     resource: ConfigResource::Cluster | ConfigResource::Broker(_), ..
@@ -127,6 +131,7 @@ impl ReplicaManager {
         if config.topic_defaults != previous.topic_defaults {
             // This includes logs that are still being opened, and read replicas that the new defaults add.
             self.queue_owned(self.keys_in_image());
+            self.partitions.listeners.notify(ReplicaListener::on_topic_configs_changed);
         }
 
         self.partitions.listeners.notify(|listener| listener.on_broker_config_changed(&config));

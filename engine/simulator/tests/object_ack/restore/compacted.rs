@@ -65,10 +65,7 @@ impl Table {
         for key in keys {
             self.written += 1;
             let text = Bytes::from(format!("w:{} {operation}=k{key} {}", self.written, "x".repeat(padding)));
-            let texts = [text.clone()];
-            let offset = self.fixture.run(|kafka| async move {
-                kafka.send(TOPIC, &producer::encode(BatchBuilder::new(Compression::None), &texts)).await
-            });
+            let offset = self.fixture.send(TOPIC, text.clone());
             apply(&mut self.expected, offset, text);
         }
     }
@@ -87,8 +84,7 @@ impl Table {
     }
 
     fn chains(&self) -> usize {
-        let chain = |key: &ObjectKey| key.as_str().rsplit_once('/').unwrap().0.to_owned();
-        self.parts().iter().map(chain).collect::<BTreeSet<_>>().len()
+        count_chains(&self.parts())
     }
 
     fn restore(&mut self) -> RestoreReport {
@@ -127,6 +123,19 @@ impl Table {
         let found = self.read();
         assert!(found == *expected, "found {:?} instead of {:?}", offsets(&found), offsets(expected));
     }
+}
+
+impl Fixture {
+    /// Sends a batch of one record, and returns its offset.
+    fn send(&self, topic: &'static str, text: Bytes) -> i64 {
+        self.run(|kafka| async move {
+            kafka.send(topic, &producer::encode(BatchBuilder::new(Compression::None), &[text])).await
+        })
+    }
+}
+
+fn count_chains(parts: &[ObjectKey]) -> usize {
+    parts.iter().map(|key| key.as_str().rsplit_once('/').unwrap().0).collect::<BTreeSet<_>>().len()
 }
 
 fn apply(contents: &mut Contents, offset: i64, text: Bytes) {
@@ -366,4 +375,60 @@ fn chain_of_a_log_that_keeps_changing_stays_bounded() {
         parts_max = parts_max.max(table.parts().len());
     }
     assert!((100..140).contains(&parts_max), "{parts_max}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn backup_of_a_topic_that_was_compacted_only_briefly_is_deleted() {
+    let mut table = Table::new(&[], &[("backup.interval.ms", "5000")]);
+    table.fixture.cluster.alter_topic(TOPIC, "cleanup.policy", "delete");
+    table.write("put", 0..3, 0);
+    // The collector checks every 100 seconds, and never sees the topic compacted.
+    table.fixture.cluster.world.run_for(2 * MINUTE);
+    table.fixture.cluster.alter_topic(TOPIC, "cleanup.policy", "compact");
+    assert!(table.fixture.cluster.poll_until(10 * SECOND, || !table.parts().is_empty()));
+    table.fixture.cluster.alter_topic(TOPIC, "cleanup.policy", "delete");
+    assert!(table.fixture.cluster.poll_until(2 * MINUTE, || table.parts().is_empty()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn full_backup_continues_after_an_outage_of_the_bucket() {
+    let mut table = Table::new(&[], &[]);
+    table.fixture.cluster.alter_topic(TOPIC, "cleanup.policy", "delete");
+    table.write("put", 0..20, 500_000);
+    table.bucket().change_faults(|faults| faults.extra_latency = SECOND);
+    table.fixture.cluster.alter_topic(TOPIC, "cleanup.policy", "compact");
+    assert!(table.fixture.cluster.poll_until(MINUTE, || !table.parts().is_empty()));
+    let first = table.parts();
+    table.bucket().change_faults(|faults| faults.availability = Availability::Down);
+    table.fixture.cluster.world.run_for(2 * MINUTE);
+    table.bucket().change_faults(|faults| faults.availability = Availability::Up);
+    table.wait_for_backup();
+    assert!(table.parts().len() == 3 && table.parts()[0] == first[0], "{first:?} and then {:?}", table.parts());
+}
+
+#[test]
+#[ignore = "slow"]
+fn only_two_large_logs_of_a_shard_are_backed_up_at_a_time() {
+    const TOPICS: [&str; 3] = ["a", "b", "c"];
+    let configs = vec![("remote.log.storage.system.enable", "false".to_owned())];
+    let fixture = Fixture::new(1, ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
+    let cluster = &fixture.cluster;
+    let text = Bytes::from(format!("w:1 put=k0 {}", "x".repeat(1_000_000)));
+    for topic in TOPICS {
+        cluster.create_topic(topic, 1, 1, &[]);
+        for _ in 0..70 {
+            fixture.send(topic, text.clone());
+        }
+    }
+    cluster.bucket.change_faults(|faults| faults.extra_latency = SECOND);
+    TOPICS.into_iter().for_each(|topic| cluster.alter_topic(topic, "cleanup.policy", "compact"));
+
+    let parts = || Vec::from_iter(cluster.bucket.keys().into_iter().filter(|key| key.as_str().contains("/logs/")));
+    // Only the last part of a backup has a log start offset.
+    let finished = || parts().iter().filter(|key| !key.as_str().ends_with("_-1")).count();
+    assert!(cluster.poll_until(MINUTE, || finished() > 0));
+    assert_eq!(count_chains(&parts()), 2);
+    assert!(cluster.poll_until(MINUTE, || finished() == TOPICS.len()));
 }

@@ -1,7 +1,7 @@
 //! Deletes the backups of topics that were deleted or are no longer compacted.
 //!
 //! No leader is left to do that, so shard 0 of the active broker with the lowest ID does. It lists the backups once
-//! after it has started, and then only if a topic has gone.
+//! after it has started, and then only if a topic has been deleted or a config has changed.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -40,17 +40,10 @@ impl LogBackupCollector {
     }
 
     async fn run(self: Rc<Self>, interval: Duration) {
-        let mut compacted = BTreeSet::new();
+        let node_id = self.replicas.config.node_id;
         loop {
             sleep(interval * INTERVALS_PER_CHECK).await;
-            let image = self.replicas.metadata().snapshot();
-            let previous = std::mem::take(&mut compacted);
-            compacted.extend(image.topics().map(|topic| topic.id).filter(|id| self.is_compacted(*id)));
-            if !previous.is_subset(&compacted) {
-                self.is_due.set(true);
-            }
-            let is_first = image.active_brokers().min() == Some(self.replicas.config.node_id);
-            drop(image);
+            let is_first = self.replicas.with_image(|image| image.active_brokers().min()) == Some(node_id);
             if is_first
                 && self.stores.is_first_usable()
                 && self.is_due.take()
@@ -91,6 +84,10 @@ impl LogBackupCollector {
 
 impl ReplicaListener for LogBackupCollector {
     fn on_topics_deleted(self: Rc<Self>, _topics: Arc<BTreeSet<String>>) {
+        self.is_due.set(true);
+    }
+
+    fn on_topic_configs_changed(self: Rc<Self>) {
         self.is_due.set(true);
     }
 }

@@ -42,6 +42,14 @@ const PART_BYTES: usize = 4 << 20;
 /// The number of parts and listings that a shard has in flight, which bounds its memory.
 const CONCURRENT_REQUESTS: usize = 2;
 
+/// The full backups of larger logs wait for each other. Otherwise, they would all finish last, and none of the logs
+/// would be compacted until then.
+const LARGE_LOG_BYTES: u64 = 64 << 20;
+
+/// A backup that has uploaded a part retries a later one this often, before it starts again from the beginning.
+const PART_RETRIES: u32 = 30;
+const PART_RETRY_DELAY: Duration = Duration::from_secs(10);
+
 /// The number of logs that a shard backs up per `backup.interval.ms`, after a burst. This bounds the cost of requests.
 /// If more logs keep changing, their backups are throttled.
 const BACKUPS_PER_INTERVAL: u32 = 32;
@@ -76,6 +84,7 @@ pub struct LogBackupWriter {
     logs: RefCell<BTreeMap<TopicIdPartition, TrackedLog>>,
     limiter: RateLimiter,
     requests: Rc<Semaphore>,
+    large_backups: Rc<Semaphore>,
     failures: Counter,
     failure_log: LogRateLimiter,
 }
@@ -127,6 +136,7 @@ impl LogBackupWriter {
             logs: RefCell::default(),
             limiter: RateLimiter::with_interval(interval / BACKUPS_PER_INTERVAL, BURST),
             requests: Semaphore::new(CONCURRENT_REQUESTS),
+            large_backups: Semaphore::new(CONCURRENT_REQUESTS),
             failures: metrics.failures_of("logs"),
             failure_log: LogRateLimiter::default(),
         });
@@ -225,6 +235,8 @@ impl LogBackupWriter {
             state.chain.set(Some(OpenChain { version, weight: chain.weight + weight, ..chain }));
             return Ok(());
         }
+        let is_large = partition.log().bytes() > LARGE_LOG_BYTES;
+        let _permit = if is_large { Some(self.large_backups.acquire_one().await) } else { None };
         // Compaction removes a record in favor of a later one, which must not be beyond the end of the backup.
         if partition.replica().last_stable_offset() < partition.log().compacted_end() {
             return Ok(());
@@ -233,10 +245,11 @@ impl LogBackupWriter {
         let id = ChainId { index: self.replicas.with_image(|image| image.index), nonce: random_u64() };
         self.upload(state, id, None, end_min).await?;
         drop(pause);
+        // A part may have been deleted during the upload, so the backup counts only once a listing has shown all of it.
+        let uploaded = state.backed_up.replace((Offset::ZERO, Offset::ZERO));
         let chain = self.list_and_prune(partition).await?;
-        if chain.is_none_or(|chain| chain.id != id) {
-            // A part may have been deleted during the upload, so the next check compares the log with the bucket again.
-            state.backed_up.set((Offset::ZERO, Offset::ZERO));
+        if chain.is_some_and(|chain| chain.id == id) {
+            state.backed_up.set(uploaded);
         }
         state.chain.set(chain);
         Ok(())
@@ -275,11 +288,12 @@ impl LogBackupWriter {
             let Range { start, end } = part.offsets;
             let log_start = is_last.then(|| log.log_start_offset().min(end));
             let name = PartName { chain, start, previous_epoch, end, last_epoch, log_start };
+            let retries = if weight == 0 { 0 } else { PART_RETRIES };
             weight += u64::from_usize(part.bytes.len()).max(PART_WEIGHT_MIN);
             // Parts with the same key have the same records, so the PUT need not be conditional.
             let key = self.key_space().log_part(&partition.key(), &name);
             let put = Put { key, parts: vec![part.bytes], create_only: CreateOnly::No };
-            with_retry(async || self.stores.first().put(put.clone()).await).await?;
+            self.put_part(partition, put, retries).await?;
             if let Some(version) = name.version() {
                 state.backed_up.set((version.log_start, target));
                 state.outdated_since.set(Some(taken_at));
@@ -287,6 +301,16 @@ impl LogBackupWriter {
             }
             position = Some((last_epoch, end));
         }
+    }
+
+    async fn put_part(&self, partition: &Partition, put: Put, retries: u32) -> Result<(), StoreError> {
+        let send = async || with_retry(async || self.stores.first().put(put.clone()).await).await.map(drop);
+        for _ in 0..retries {
+            let Err(error) = send().await else { return Ok(()) };
+            self.on_failure(partition, &error.into());
+            sleep(PART_RETRY_DELAY).await;
+        }
+        send().await
     }
 
     /// Returns the newest chain that has the history of this log, and deletes the chains that are no longer needed.
