@@ -305,6 +305,10 @@ def test_chart_passes_helm_lint(artifact, arguments):
         ({"external": LOAD_BALANCERS, "listeners": {"external": "SSL"}}, "can be public"),
         ({"external": {**LOAD_BALANCERS, "host": "example.com"}, "listeners": {"external": "SASL_SSL"}}, "own name"),
         ({**ALL_FEATURES, "networkPolicy": {"enabled": False}}, "only a NetworkPolicy"),
+        (
+            {"external": {**LOAD_BALANCERS, "sourceRanges": ["192.0.2.0/24"]}, "listeners": {"external": "SSL"}},
+            "only a NetworkPolicy",
+        ),
         ({"seccomp": {"installer": {"enabled": True}}}, "needs a file name"),
     ],
 )
@@ -691,6 +695,19 @@ def test_replace_script_deletes_claims_only_if_their_node_is_gone_and_the_cluste
         assert script.wait(START_TIMEOUT) == 0, script.log()
     changed = {claim for claim, volume in kubernetes.volumes().items() if volume != volumes[claim]}
     assert changed == {f"data-{broker}", f"data-2-{broker}", f"data-{controller}"}
+
+
+@pytest.mark.full
+def test_replace_script_keeps_a_network_volume_whose_zone_has_no_node(sandbox):
+    require_program("jq", "apt-get install jq")
+    kubernetes, _ = install_on_local_volumes(sandbox, {"controllers": {"storage": {"size": "200Gi"}}})
+    kubernetes.create_volume("network", "200Gi", "/mnt/network", {"topology.kubernetes.io/zone": "zone-c"})
+    controller = "sakia-controller-zone3-30"
+    wait_for("the claim", lambda: kubernetes.volumes().get(f"data-{controller}") == "network", START_TIMEOUT)
+    kubernetes.kubectl("delete", "node", "node-c")
+    command = [PACKAGES / "helm" / "replace.sh", NAMESPACE, "sakia", controller]
+    script = sandbox.spawn("replace", command, kubernetes.environment)
+    assert script.wait(START_TIMEOUT) == 1 and "is not local to a node" in script.log(), script.log()
 
 
 @pytest.mark.full

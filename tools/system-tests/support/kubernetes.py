@@ -81,10 +81,14 @@ class ControlPlane:
 
     def create_local_volume(self, node, path, size):
         """Creates a volume of the storage class `local`, as a provisioner does for each drive."""
+        self.create_volume(f"{node}-{os.path.basename(path)}", size, path, {"kubernetes.io/hostname": node})
+
+    def create_volume(self, name, size, path, labels):
+        """Creates a volume of the storage class `local` that the nodes with these labels can use."""
         storage_class = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "local"}}
         storage_class |= {"provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"}
         self.kubectl("apply", "-f", "-", body=storage_class)
-        term = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+        term = {"matchExpressions": [{"key": key, "operator": "In", "values": [it]} for key, it in labels.items()]}
         spec = {
             "storageClassName": "local",
             "capacity": {"storage": size},
@@ -92,7 +96,7 @@ class ControlPlane:
             "local": {"path": path},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
         }
-        self.create("PersistentVolume", f"{node}-{os.path.basename(path)}", spec=spec)
+        self.create("PersistentVolume", name, spec=spec)
 
     def all(self, kind):
         """Returns the resources of a kind by their names."""
