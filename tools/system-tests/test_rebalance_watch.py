@@ -12,6 +12,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from support.cluster import CommandError, ServerCluster
 from support.environment import binary
+from support.security import SecuredCluster
 from support.three_zones import ThreeZoneCluster
 from support.volumes import Volume
 from support.wait import wait_for
@@ -222,3 +223,30 @@ def test_broker_that_was_stopped_for_maintenance_is_awaited(sandbox):
     assert {it["action"] for it in loop.decisions()} == {"wait"}
     cluster.admin("broker", "maintenance", "disable", 4)
     loop.wait_for_decision("restoring the replicas of dead broker 4")
+
+
+def test_documented_acls_suffice_and_a_topic_that_cannot_be_throttled_holds_up_no_other(sandbox):
+    cluster = SecuredCluster(sandbox)
+    cluster.brokers = (1, 2, 4)
+    cluster.start_all()
+    for topic in ("locked", "orders"):
+        cluster.admin("topic", "create", topic, "--partitions", 6, "--replication-factor", 2)
+    grant = ["acl", "create", "--principal", "alice", "--operation"]
+    cluster.admin(*grant, "describe,alter,describe-configs,alter-configs", "--cluster")
+    cluster.admin(*grant, "describe,describe-configs,alter-configs", "--topic", "*")
+    cluster.admin(*grant, "alter-configs", "--deny", "--topic", "locked")
+    cluster.wait_for_topic("orders", 6)
+    locked = [it["replicas"] for it in cluster.partitions("locked")]
+    assert any(4 in replicas for replicas in locked) and any(4 in it["replicas"] for it in cluster.partitions("orders"))
+    cluster.kill(4)
+    cluster.brokers = (1, 2)
+
+    properties = sandbox.write_properties("alice", cluster.client_config("alice"))
+    loop = Rebalancer(cluster, "rebalancer", "--command-config", properties)
+    loop.wait_for_decision("Allow this user AlterConfigs on the topic")
+    cluster.wait_for_isr(["orders"])
+    assert [it["replicas"] for it in cluster.partitions("locked")] == locked
+
+    cluster.admin("acl", "delete", "--principal", "alice", "--deny", "--topic", "locked", "--yes")
+    cluster.wait_for_isr(["locked"])
+    wait_for("the throttles to be removed", lambda: not throttles(cluster, ["locked", "orders"]), 30)

@@ -1,5 +1,6 @@
 //! A connection to the cluster that outlasts restarts of brokers and controllers, and the requests that use it.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How often the preferred leaders are elected if some transfers of leadership do not complete in time.
 const ELECTION_ATTEMPTS_MAX: usize = 3;
+
+const TOPICS_PER_VALIDATION: usize = 1000;
 
 /// A config key with its new value, or with `None` to remove the override.
 pub(super) type ConfigChange = (&'static str, Option<String>);
@@ -77,6 +80,22 @@ impl Session {
     pub(super) fn alter_topics(&mut self, topics: &[(&str, [ConfigChange; 2])]) -> Result<(), ClientError> {
         let resources: Vec<_> = topics.iter().map(|(topic, changes)| resource(TOPIC, topic, changes)).collect();
         self.run(|client| alter_configs(client, resources.clone()))
+    }
+
+    /// Returns those of `topics` for which the cluster would reject the `changes`. Nothing is changed.
+    pub(super) fn unalterable_topics(
+        &mut self,
+        topics: &[&str],
+        changes: &[ConfigChange],
+    ) -> Result<BTreeSet<String>, ClientError> {
+        let mut unalterable = BTreeSet::new();
+        for topics in topics.chunks(TOPICS_PER_VALIDATION) {
+            let resources = topics.iter().map(|topic| resource(TOPIC, topic, changes)).collect();
+            let request = IncrementalAlterConfigsRequest { resources, validate_only: true };
+            let results = self.run(|client| client.call(&request))?.responses.into_iter();
+            unalterable.extend(results.filter(|it| it.error_code != ErrorCode::None.code()).map(|it| it.resource_name));
+        }
+        Ok(unalterable)
     }
 
     pub(super) fn alter_broker_defaults(&mut self, changes: &[ConfigChange]) -> Result<(), ClientError> {

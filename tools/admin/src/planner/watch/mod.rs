@@ -62,8 +62,8 @@ pub struct Observation {
     pub log_dirs: Vec<LogDir>,
     /// The brokers that each reassignment in progress adds.
     pub reassigning: BTreeMap<usize, Vec<i32>>,
-    /// The partitions that a broker is copying to another of its log directories.
-    pub changing_log_dir: BTreeSet<usize>,
+    /// The replicas that their brokers are copying to other log directories.
+    pub changing_log_dir: BTreeSet<Replica>,
     /// The smoothed bytes per second that are produced to each partition, once they are known.
     pub rates: Option<Vec<u64>>,
 }
@@ -73,7 +73,7 @@ impl Observation {
     fn leaving_bytes(&self, dir: &LogDir) -> u64 {
         let is_leaving = |at: &usize| {
             let is_reassigned = !self.cluster.partitions[*at].replicas.contains(&dir.broker);
-            self.changing_log_dir.contains(at) || (is_reassigned && self.reassigning.contains_key(at))
+            self.changing_log_dir.contains(&(*at, dir.broker)) || (is_reassigned && self.reassigning.contains_key(at))
         };
         dir.replicas.iter().filter(|(at, _)| is_leaving(at)).map(|(_, bytes)| bytes).sum()
     }
@@ -92,6 +92,8 @@ pub enum Immovable {
     UncleanElection,
     /// The cluster has recently rejected a move of the partition.
     Rejected,
+    /// The cluster rejects changes to the throttle of its topic.
+    Unthrottled,
 }
 
 #[derive(Clone, Default)]
@@ -264,7 +266,8 @@ fn moves_in_progress(observed: &Observation) -> impl Iterator<Item = usize> {
             && !adding.iter().any(is_unavailable)
             && !observed.cluster.partitions[at].replicas.iter().all(is_unavailable)
     };
-    observed.reassigning.iter().filter(can_complete).map(|(at, _)| at).chain(&observed.changing_log_dir).copied()
+    let reassigning = observed.reassigning.iter().filter(can_complete).map(|(at, _)| *at);
+    reassigning.chain(observed.changing_log_dir.iter().map(|(at, _)| *at))
 }
 
 /// Describes a failure that is too large to repair by moving replicas. `missing` has the brokers that are down and have

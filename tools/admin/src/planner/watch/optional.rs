@@ -33,7 +33,7 @@ const FAN_OUT_RATIO_MAX: f64 = 1.2;
 pub(super) fn brokers_to_fill(step: &Step<'_>) -> Vec<usize> {
     let mut empty = step.layout.targets.clone();
     empty.retain(|&broker| Class::ALL.into_iter().any(|class| step.is_below_level(broker, class)));
-    empty.retain(|&broker| step.has_free_space(broker, FILLED_FREE_PERCENT_MIN));
+    empty.retain(|&broker| step.has_free_space(broker, FILLED_FREE_PERCENT_MIN) && !step.was_rejected(broker));
     empty
 }
 
@@ -158,6 +158,7 @@ impl Shift {
         let layout = &step.layout;
         let old = layout.replicas(partition);
         if old.contains(&self.to) == self.copies_data
+            || (self.copies_data && step.was_rejected(self.to))
             || !layout.is_movable(partition)
             || layout.rank(partition, self.to) > layout.rank(partition, step.leader(partition, old))
         {

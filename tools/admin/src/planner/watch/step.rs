@@ -76,9 +76,13 @@ impl<'a> Step<'a> {
             let shares = layout.targets.len().max(racks.len() * layout.count_in_rack(&layout.targets, broker, None));
             total / u64::from_usize(shares.max(1)) * FILL_LEVEL_PERCENT / 100
         };
-        let filling = observed.log_dirs.iter().filter(|dir| dir.is_filling());
+        let mut unevictable_bytes = BTreeMap::new();
+        for &(at, bytes) in observed.log_dirs.iter().filter(|dir| dir.is_filling()).flat_map(|dir| &dir.replicas) {
+            let largest = unevictable_bytes.entry(at).or_default();
+            *largest = bytes.max(*largest);
+        }
         let mut step = Self {
-            unevictable_bytes: filling.flat_map(|dir| dir.replicas.iter().copied()).collect(),
+            unevictable_bytes,
             room: cluster.brokers.iter().map(|broker| broker_room(&observed.log_dirs, broker.id)).collect(),
             received: vec![0; cluster.brokers.len()],
             levels: (0..cluster.brokers.len()).map(|broker| Class::ALL.map(|class| level(broker, class))).collect(),
@@ -115,6 +119,10 @@ impl<'a> Step<'a> {
         let estimate = self.observed.untiered_bytes_max.get(&partition).map_or(bytes, |&max| bytes.min(max));
         // The estimate is too low while uploads to tiered storage fail or lag.
         estimate.max(self.unevictable_bytes.get(&partition).copied().unwrap_or(0))
+    }
+
+    pub(super) fn was_rejected(&self, broker: usize) -> bool {
+        self.observed.rejected_targets.contains(&self.id(broker))
     }
 
     /// Returns whether the broker may receive the partition in this step.

@@ -304,7 +304,11 @@ fn broker_in_maintenance_is_left_alone_while_it_runs_and_after_it_stops() {
 
 #[test]
 fn immovable_partition_stays_and_does_not_block_the_others() {
-    for (cause, reason) in [(Immovable::UncleanElection, "unclean"), (Immovable::Rejected, "rejected")] {
+    for (cause, reason) in [
+        (Immovable::UncleanElection, "unclean"),
+        (Immovable::Rejected, "rejected"),
+        (Immovable::Unthrottled, "AlterConfigs"),
+    ] {
         let mut model = Model::new("abcabc", 120);
         model.observed.immovable = (0..120).step_by(6).map(|at| (at, cause)).collect();
         model.add_broker('b');
@@ -504,8 +508,31 @@ fn restoration_avoids_a_broker_that_the_cluster_has_rejected() {
 }
 
 #[test]
+fn broker_that_the_cluster_has_rejected_gets_no_optional_move() {
+    let mut model = Model::new("aabbcc", 60);
+    model.add_broker('a');
+    model.heat(0, 5);
+    model.observed.rejected_targets.insert(6);
+    model.settle();
+    assert!(model.count(6) == 0 && !model.reasons.is_empty(), "{:#?}", model.reasons);
+}
+
+#[test]
+fn slow_move_within_another_broker_does_not_count_as_relief() {
+    let mut model = Model::new("aabbcc", 60);
+    model.fill_disk(0, 9);
+    for (broker, is_relieved) in [(0, false), (2, true)] {
+        let moving = model.log_dir(0).replicas.into_iter().map(|(at, _)| (at, broker)).collect();
+        let decision = decide_with(&mut model, |observed| observed.changing_log_dir = moving);
+        assert_eq!(decision.reason.starts_with("relieving"), is_relieved, "{}", decision.reason);
+    }
+}
+
+#[test]
 fn filling_disk_is_relieved_within_its_broker_first() {
     let mut model = Model::new("abcabc", 120);
+    // A move within a broker needs no throttle of the topic.
+    model.observed.immovable.insert(0, Immovable::Unthrottled);
     model.fill_disk(0, 9);
     model.decide();
     let empty = LogDir { path: "/b".into(), total_bytes: 100 * GIB, free_bytes: 100 * GIB, ..LogDir::default() };

@@ -58,6 +58,7 @@ pub(super) fn restore(
              unclean.leader.election.enable to false"
         }
         Some(Immovable::Rejected) => "the cluster has rejected its move, which will be tried again",
+        Some(Immovable::Unthrottled) => "its move cannot be throttled. Allow this user AlterConfigs on the topic",
         None => "no active broker in a suitable zone has room for it. Add a broker",
     };
     let name = format!("{}-{}", partitions[first].topic, partitions[first].index);
@@ -77,7 +78,7 @@ pub(super) fn relieve(step: &mut Step<'_>, observed: &Observation, obstacles: &m
         let reason = format!("relieving {} on broker {}, which has {free} free", dir.path, dir.broker);
         let mut needed = dir.shortfall(RESERVED_FREE_PERCENT) - observed.leaving_bytes(dir);
         let mut replicas = dir.replicas.clone();
-        replicas.retain(|(at, bytes)| *bytes > 0 && !observed.changing_log_dir.contains(at));
+        replicas.retain(|&(at, bytes)| bytes > 0 && !observed.changing_log_dir.contains(&(at, dir.broker)));
         replicas.retain(|(at, _)| observed.immovable.get(at) != Some(&Immovable::Rejected));
         replicas.sort_by_key(|&(_, bytes)| bytes.abs_diff(needed));
 
@@ -143,7 +144,7 @@ fn replace(
     let cost = |(to, new): &(usize, Vec<usize>)| {
         let replicas_in_rack = layout.count_in_rack(replicas, *to, Some(from));
         let leader_rank = layout.rank(partition, new[0]);
-        let was_rejected = step.observed.rejected_targets.contains(&step.id(*to));
+        let was_rejected = step.was_rejected(*to);
         let has_enough_replicas = !step.is_below_level(*to, class);
         let leaders = layout.share(new[0], class).leaders;
         let has_enough_leaders = leaders >= mean_leaders;

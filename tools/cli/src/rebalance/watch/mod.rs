@@ -38,8 +38,9 @@ const STEP_SECONDS: u64 = 120;
 /// A partition stays where it is for this time after a move of it has been rejected.
 const REJECTION_BACKOFF: Duration = Duration::from_mins(5);
 
-/// The brokers that such a move would have added are the last choice for this time.
-const TARGET_BACKOFF: Duration = Duration::from_hours(1);
+/// For this time, the brokers that such a move would have added get only replicas that have no other place. It is
+/// longer than [`REJECTION_BACKOFF`], so that the partition's next move avoids them.
+const TARGET_BACKOFF: Duration = Duration::from_mins(10);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -77,6 +78,7 @@ pub(super) fn run(args: &WatchArgs, plan: &PlanArgs) -> Result<(), CliError> {
         started: BTreeSet::new(),
         rejected: BTreeMap::new(),
         rejected_targets: BTreeMap::new(),
+        unalterable_topics: None,
         states: BTreeMap::new(),
         last_report: String::new(),
         epoch: Instant::now(),
@@ -107,6 +109,8 @@ struct Watch<'a> {
     rejected: BTreeMap<TopicPartition, Instant>,
     /// When moves that would have added these brokers were rejected.
     rejected_targets: BTreeMap<i32, Instant>,
+    /// The topics whose throttles cannot be changed. After a failed change, each check renews them until none is left.
+    unalterable_topics: Option<BTreeSet<String>>,
     /// The states of the brokers in the latest snapshot.
     states: BTreeMap<i32, BrokerState>,
     last_report: String,
@@ -180,8 +184,16 @@ impl Watch<'_> {
         self.rejected_targets.retain(|_, at| at.elapsed() < TARGET_BACKOFF);
         observed.rejected_targets.extend(self.rejected_targets.keys());
         self.rejected.retain(|_, at| at.elapsed() < REJECTION_BACKOFF);
-        for at in (0..snapshot.cluster.partitions.len()).filter(|&at| self.rejected.contains_key(&snapshot.key(at))) {
-            observed.immovable.entry(at).or_insert(Immovable::Rejected);
+        if self.unalterable_topics.is_some() {
+            let topics = throttle::unalterable_topics(&mut self.session, &snapshot)?;
+            self.unalterable_topics = (!topics.is_empty()).then_some(topics);
+        }
+        for (at, partition) in snapshot.cluster.partitions.iter().enumerate() {
+            if self.rejected.contains_key(&snapshot.key(at)) {
+                observed.immovable.entry(at).or_insert(Immovable::Rejected);
+            } else if self.unalterable_topics.as_ref().is_some_and(|topics| topics.contains(&partition.topic)) {
+                observed.immovable.entry(at).or_insert(Immovable::Unthrottled);
+            }
         }
         Ok((snapshot, observed))
     }
@@ -235,7 +247,7 @@ impl Watch<'_> {
                 transfers.push(Transfer { partition: at, adding: ongoing.adding.clone() });
             }
         }
-        let mut changing_log_dir = observed.changing_log_dir.clone();
+        let mut changing_log_dir = BTreeSet::from_iter(observed.changing_log_dir.iter().map(|(at, _)| *at));
         match action {
             Action::Wait => {}
             Action::Reassign(moves) => transfers.extend(moves.iter().map(|it| Transfer::of(snapshot, it))),
@@ -250,7 +262,9 @@ impl Watch<'_> {
             (brokers, self.throughput.latest(&partition.topic, partition.index))
         });
         let rate = throttle::allowance(moving).map(|allowance| allowance.saturating_add(self.throttle));
-        throttle::set_replicas(&mut self.session, snapshot, &transfers)?;
+        let unalterable = self.unalterable_topics.clone().unwrap_or_default();
+        throttle::set_replicas(&mut self.session, snapshot, &transfers, &unalterable)
+            .inspect_err(|_| self.unalterable_topics = Some(unalterable))?;
         // A move between log directories that no loop has set a rate for is an operator's.
         let is_own = !transfers.is_empty() || *action != Action::Wait;
         throttle::set_rate(&mut self.session, rate, is_own)

@@ -49,7 +49,7 @@ pub(super) fn observe(snapshot: &Snapshot, throughput: &Throughput) -> Observati
             for (topic, replica) in dir.topics.iter().flat_map(|it| it.partitions.iter().map(|one| (&it.name, one))) {
                 let Some(&at) = positions.get(&(topic, replica.partition_index)) else { continue };
                 if replica.is_future_key {
-                    observed.changing_log_dir.insert(at);
+                    observed.changing_log_dir.insert((at, broker));
                 } else {
                     replicas.push((at, u64::try_from(replica.partition_size).unwrap_or(0)));
                 }

@@ -59,11 +59,19 @@ pub(super) fn allowance(moving: impl IntoIterator<Item = (BTreeSet<i32>, u64)>) 
     traffic.into_values().max()
 }
 
-/// Makes `transfers` the only replicas that a watch loop throttles.
+/// Returns the topics whose throttles cannot be changed, for example because the user lacks the permission.
+pub(super) fn unalterable_topics(session: &mut Session, snapshot: &Snapshot) -> Result<BTreeSet<String>, ClientError> {
+    let mut topics = Vec::from_iter(snapshot.cluster.partitions.iter().map(|partition| partition.topic.as_str()));
+    topics.dedup();
+    session.unalterable_topics(&topics, &THROTTLED_REPLICAS.map(|key| (key, Some("0:0".to_owned()))))
+}
+
+/// Makes `transfers` the only replicas that a watch loop throttles, in all topics but the `unalterable` ones.
 pub(super) fn set_replicas(
     session: &mut Session,
     snapshot: &Snapshot,
     transfers: &[Transfer],
+    unalterable: &BTreeSet<String>,
 ) -> Result<(), ClientError> {
     let mut wanted: BTreeMap<&str, [Vec<Listed<'_>>; 2]> =
         snapshot.throttled_topics.keys().map(|topic| (topic.as_str(), Default::default())).collect();
@@ -77,7 +85,7 @@ pub(super) fn set_replicas(
     for (topic, wanted) in wanted {
         let old = snapshot.throttled_topics.get(topic).cloned().unwrap_or_default().map(|list| entries(&list));
         let new = [0, 1].map(|side| with_own_entries(&old[side], &wanted[side]));
-        if new != old {
+        if new != old && !unalterable.contains(topic) {
             let value = |side: usize| Some(Vec::from_iter(new[side].clone()).join(",")).filter(|it| !it.is_empty());
             changes.push((topic, [0, 1].map(|side| (THROTTLED_REPLICAS[side], value(side)))));
         }
