@@ -30,9 +30,9 @@ pub(super) async fn run(dir: &LogDirState, configured_bytes: Option<u64>) {
         dir.full.wait().await;
         error!(
             %log_dir,
-            "log directory is full; rejecting writes until space is available. Tiered segments are evicted, so set \
-             remote.storage.enable=true and a lower segment.bytes on large topics, run `sakia cluster rebalance`, or \
-             add space"
+            "log directory is full; rejecting writes until space is available. Only records in tiered storage can be \
+             evicted. Set remote.storage.enable=true on large topics and check `sakia tier status`, run `sakia cluster \
+             rebalance`, or add space"
         );
         release(&dir.path).await;
         loop {

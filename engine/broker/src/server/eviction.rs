@@ -13,12 +13,16 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_replica::replica_manager::messages::ReplicaMessage;
 use sakia_replica::shard::log_dir::LogDirState;
 use tracing::info;
+use usize_cast::FromUsize;
 
 /// Eviction starts when less than this share of the file system is free.
 const START_PERCENT: u64 = 15;
 
 /// Eviction ends at this share, which is also enough for a full directory to allocate its largest reserve again.
 const END_PERCENT: u64 = 16;
+
+/// If nothing can be evicted, the active segments of tiered partitions are rolled until they have at most this share.
+const ACTIVE_SEGMENTS_PERCENT: u64 = 5;
 
 /// The free space is checked often enough that writes at this rate cannot use it up in between, within the bounds below.
 const WRITE_BYTES_PER_MS_MAX: u64 = 4 << 20;
@@ -35,11 +39,15 @@ pub(super) async fn run(dir: &LogDirState, log_dir: usize, shards: &[Sender<Repl
             continue;
         };
         let bytes = bytes_to_free(space, dir.full.is_raised());
-        if bytes > 0 && evict(log_dir, shards, bytes).await && eviction_log.record(1, now().as_duration()).is_some() {
-            info!(
-                log_dir = %dir.path.display(), free_bytes = space.usable_bytes,
-                "log directory is short of space; deleting the oldest local copies of tiered segments"
-            );
+        if bytes > 0 {
+            if !evict(log_dir, shards, bytes).await {
+                roll_large_segments(log_dir, shards, space.total_bytes / 100 * ACTIVE_SEGMENTS_PERCENT).await;
+            } else if eviction_log.record(1, now().as_duration()).is_some() {
+                info!(
+                    log_dir = %dir.path.display(), free_bytes = space.usable_bytes,
+                    "log directory is short of space; deleting the oldest local copies of tiered segments"
+                );
+            }
         }
         let time_to_fill = Duration::from_millis(space.usable_bytes / WRITE_BYTES_PER_MS_MAX);
         sleep(time_to_fill.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)).await;
@@ -75,6 +83,14 @@ async fn evict(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes: u64) ->
         response.await;
     }
     is_any_selected
+}
+
+/// Only closed segments are copied to tiered storage, and the active ones of many partitions can fill a disk.
+async fn roll_large_segments(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes_max: u64) {
+    let bytes_max = bytes_max / u64::from_usize(shards.len());
+    for mailbox in shards {
+        mailbox.request(|reply| ReplicaMessage::RollForEviction { log_dir, bytes_max, reply }).await;
+    }
 }
 
 struct Candidate {

@@ -564,7 +564,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.journal_bytes = v.usize()),
         "The size of each shard's journal in each log directory. The journal holds small batches until they are \
          written to their segments. A larger journal gives larger segment writes if many partitions are active, but \
-         takes more page cache, and more time to replay after a crash.",
+         takes more page cache, and more time to replay after a crash. The journals of a log directory get about a \
+         sixteenth of its file system at most.",
     ),
     key(
         "log.dir.reserved.bytes",

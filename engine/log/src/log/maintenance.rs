@@ -241,6 +241,19 @@ impl Log {
         Ok(self.log_start_offset())
     }
 
+    /// Returns the size of the active segment, which cannot be evicted.
+    pub fn active_segment_bytes(&self) -> u64 {
+        self.0.store.segments().active().end.in_file()
+    }
+
+    /// Rolls the active segment unless it is empty, so that it can be copied and evicted.
+    ///
+    /// # Errors
+    /// Those of [`Self::roll_if_due`].
+    pub async fn roll_for_eviction(&self) -> Result<(), LogError> {
+        self.roll_if(wall_clock_ms(), |active| active.end > Position::ZERO).await
+    }
+
     /// Returns the segments that [`Self::evict_segments`] would delete, oldest first. `below` is the first offset that is
     /// not yet in tiered storage. The list is empty unless the log copies its segments there.
     pub fn evictable_segments(&self, below: Offset) -> Vec<EvictableSegment> {

@@ -14,7 +14,7 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 use super::registry::PartitionRegistry;
 use crate::partition::Partition;
 
-/// The number of partitions whose segments a shard deletes at once. Freeing a large file can take seconds.
+/// The number of partitions whose segments a shard deletes or rolls at once. Freeing a large file can take seconds.
 const CONCURRENT_EVICTIONS: usize = 8;
 
 /// Returns the evictable segments in the directory at position `log_dir` of `log.dirs`. Those of a partition are in
@@ -50,5 +50,32 @@ async fn evict_partition(partition: Rc<Partition>, end: Offset) -> Result<(), In
     }
     let evicted = selected.iter().filter(|segment| segment.next <= log.first_segment_base_offset());
     partition.replica().on_evicted(evicted.map(|segment| segment.bytes).sum());
+    Ok(())
+}
+
+/// Rolls the largest active segments of tiered partitions in a directory, until the others have at most `bytes_max`.
+pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_dir: usize, bytes_max: u64) {
+    let mut active = Vec::new();
+    for partition in partitions.keys().iter().filter_map(|key| partitions.get(key)) {
+        if partition.log_dir().index == log_dir && partition.config().is_remote_copy_enabled() {
+            active.push((partition.log().active_segment_bytes(), partition.key()));
+        }
+        maybe_yield().await;
+    }
+    active.sort_unstable();
+    let mut total = 0;
+    let largest = active.into_iter().skip_while(|(bytes, _)| {
+        total += bytes;
+        total <= bytes_max
+    });
+    let rolls = largest.filter_map(|(_, key)| Some(roll_partition(partitions.get(&key)?)));
+    let Ok(()) = try_join_bounded(TaskPriority::Background, CONCURRENT_EVICTIONS, rolls).await;
+}
+
+async fn roll_partition(partition: Rc<Partition>) -> Result<(), Infallible> {
+    if let Err(error) = partition.log().roll_for_eviction().await {
+        partition.log_dir().report_error(partition.key(), &error);
+    }
+    partition.replica().maintenance.mark_changed();
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use sakia_config::TopicConfig;
+use sakia_config::{BrokerConfig, TopicConfig};
 use sakia_controller::command::ReplicaFailure;
 use sakia_io::fs::is_disk_full;
 use sakia_io::{OneshotSender, Sender, TaskPriority, maybe_yield, random_u64, spawn, timeout, wall_clock_ms};
@@ -19,6 +19,7 @@ use sakia_metadata::Image;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use tracing::{info, warn};
+use usize_cast::IntoUsize;
 
 use super::log_locations::LogLocations;
 use super::messages::{CheckpointEntry, LogSize};
@@ -44,6 +45,15 @@ pub struct LogManager {
     pub(super) locations: Rc<LogLocations>,
 }
 
+/// Returns the size of a shard's journal. A journal never shrinks, so those of all shards in a log directory get about a
+/// sixteenth of its file system at most.
+fn journal_bytes(config: &BrokerConfig, total_bytes: u64) -> usize {
+    if total_bytes == 0 {
+        return config.journal_bytes;
+    }
+    config.journal_bytes.min(total_bytes.into_usize() / 16 / config.shards)
+}
+
 impl LogManager {
     /// Starts the shard's journal in each log directory. `checkpoint_requests` has one sender per directory.
     pub(super) fn new(
@@ -55,7 +65,7 @@ impl LogManager {
         let mut handles = Vec::new();
         for (index, requests) in checkpoint_requests.into_iter().enumerate() {
             let dir = &log_dirs.all()[index];
-            let bytes = context.config.journal_bytes;
+            let bytes = journal_bytes(&context.config, dir.at_startup.total_bytes);
             let metrics = context.metrics.log.clone();
             let journal = Journal::start(&dir.path, bytes, dir.journals.clone(), dir.full.clone(), metrics);
             handles.push(Rc::new(LogDirHandle::new(index, journal, log_dirs.clone(), requests)));

@@ -358,6 +358,9 @@ impl ReplicaManager {
             ReplicaMessage::Evict { ends, reply } => {
                 respond_later(reply, eviction::evict(self.partitions.clone(), ends))
             }
+            ReplicaMessage::RollForEviction { log_dir, bytes_max, reply } => {
+                respond_later(reply, eviction::roll_large_segments(self.partitions.clone(), log_dir, bytes_max))
+            }
             ReplicaMessage::Survey { reply } => drop(reply.send(self.mover.survey())),
             ReplicaMessage::LogSizes { reply } => respond_later(reply, self.logs.clone().log_sizes()),
             ReplicaMessage::DescribeLag { offsets, reply } => {

@@ -92,6 +92,38 @@ fn full_disks_evict_nothing_that_is_not_tiered_and_recover_once_the_topic_is() {
 
 #[test]
 #[ignore = "slow"]
+fn active_segments_that_fill_the_disks_are_rolled_and_evicted() {
+    let large_segments = [("internal.segment.bytes", "1073741824"), ("remote.storage.enable", "true")];
+    let mut fixture = start(1, &large_segments);
+    let topics = ["cold", "second", "third", "fourth"];
+    for topic in &topics[1..] {
+        fixture.cluster.create_topic(topic, 1, 2, &large_segments);
+    }
+    topics.iter().for_each(|topic| write(&fixture, topic));
+    let cluster = &fixture.cluster;
+    let has_evicted = || cluster.brokers.iter().all(|broker| broker.metric(EVICTED_BYTES, "") > 2 * CAPACITY_BYTES);
+    assert!(cluster.poll_until(MINUTE, has_evicted));
+    fixture.finish();
+}
+
+#[test]
+#[ignore = "slow"]
+fn full_replica_evicts_its_active_segment_once_the_leader_has_copied_those_records() {
+    for small in 0..2 {
+        let mut fixture = start(1, &[("internal.segment.bytes", "8388608")]);
+        fixture.cluster.brokers[1 - small].machine.disk().set_capacity(10 * CAPACITY_BYTES);
+        let workload = Workload::steady(&fixture.tp, "cold", Acks::All);
+        fixture.start_producer(Workload { value_bytes: 3000..5000, records_max: 2300, ..workload });
+        let broker = &fixture.cluster.brokers[small];
+        assert!(fixture.cluster.poll_until(MINUTE, || broker.metric(FULL_DIRS, "") > 0));
+        assert!(fixture.cluster.poll_until(MINUTE, || broker.metric(EVICTED_BYTES, "") > 0), "broker {small}");
+        checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+        fixture.finish();
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn segments_of_a_topic_that_no_longer_copies_them_are_not_evicted() {
     let fixture = start(1, &[]);
     write(&fixture, "cold");

@@ -147,8 +147,8 @@ pub const NO_SPACE: Check = Check {
     id: "full_log_dirs",
     severity: Degraded,
     message: "Log directories are full and reject writes",
-    fix: "Set remote.storage.enable=true on large topics, so that brokers can evict the local copies of their \
-          segments. Or run `sakia cluster rebalance`, after adding a broker if all are full, or add disk space.",
+    fix: "Brokers evict only records that are in tiered storage. Set remote.storage.enable=true on large topics, and \
+          check `sakia tier status`. Or add a broker to the zone and run `sakia cluster rebalance`, or add disk space.",
 };
 pub const LOW_SPACE: Check =
     Check { id: "low_disk_space", severity: Healthy, message: "Log directories are almost full", fix: NO_SPACE.fix };
