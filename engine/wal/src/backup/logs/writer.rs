@@ -306,8 +306,10 @@ impl LogBackupWriter {
     async fn put_part(&self, partition: &Partition, put: Put, retries: u32) -> Result<(), StoreError> {
         let send = async || with_retry(async || self.stores.first().put(put.clone()).await).await.map(drop);
         for _ in 0..retries {
-            let Err(error) = send().await else { return Ok(()) };
-            self.on_failure(partition, &error.into());
+            match send().await {
+                result @ (Ok(()) | Err(StoreError::Rejected { .. })) => return result,
+                Err(error) => self.on_failure(partition, &error.into()),
+            }
             sleep(PART_RETRY_DELAY).await;
         }
         send().await

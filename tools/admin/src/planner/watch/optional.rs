@@ -50,6 +50,7 @@ pub(super) fn fill(step: &mut Step<'_>, empty: &[usize]) -> Option<Decision> {
     for (partition, replicas) in moves {
         let is_added = |broker: &&usize| replicas.contains(broker) && !step.layout.replicas(partition).contains(broker);
         if let Some(&to) = empty.iter().find(is_added)
+            && !replicas.iter().filter(is_added).any(|&broker| step.was_rejected(broker))
             && step.compare_deficit(partition, &replicas).is_lt()
             && step.add(partition, replicas)
         {
@@ -196,7 +197,8 @@ pub(super) fn remove_link(step: &mut Step<'_>) -> Option<Decision> {
         if Class::ALL.into_iter().any(|class| weight(class).sum::<u64>() > step.surplus(from, class)) {
             return None;
         }
-        let stronger = layout.targets.iter().filter(|&&to| layout.link(leader, to) >= partitions.len());
+        let accepted = layout.targets.iter().filter(|&&to| !step.was_rejected(to));
+        let stronger = accepted.filter(|&&to| layout.link(leader, to) >= partitions.len());
         let moves = partitions.iter().map(|&at| {
             let old = layout.replicas(at);
             let replaced = |to: usize| Vec::from_iter(old.iter().map(|&it| if it == from { to } else { it }));

@@ -609,6 +609,7 @@ fn check_goals_are_reached(seed: u64) {
     assert_eq!(model.count(0), 0, "seed {seed}: {reason}");
     assert!(model.observed.log_dirs.iter().all(|dir| dir.free_bytes * 10 >= dir.total_bytes), "seed {seed}");
     assert!(model.unevenness() <= 20, "seed {seed}: {} %, {reason}", model.unevenness());
+    // It is usually about 2.4. A broker that has only reached its fill level keeps its weak links, which can add more.
     assert!(model.fan_out() <= 3.3, "seed {seed}: {}", model.fan_out());
 }
 

@@ -59,6 +59,7 @@ pub(super) fn restore(
         }
         Some(Immovable::Rejected) => "the cluster has rejected its move, which will be tried again",
         Some(Immovable::Unthrottled) => "its move cannot be throttled. Allow this user AlterConfigs on the topic",
+        None if !observed.unresponsive.is_empty() => "no suitable broker responds and has room for it",
         None => "no active broker in a suitable zone has room for it. Add a broker",
     };
     let name = format!("{}-{}", partitions[first].topic, partitions[first].index);
