@@ -69,7 +69,7 @@ def test_restore_that_loses_a_topic_says_so_and_needs_accept_loss(sandbox):
 
     def restore(*options):
         result = run_binary("sakia", "cluster", "restore", "--config", path, *options, variables=cluster.variables)
-        summary = "records are lost or may be lost:\n  local: 0 records recovered, all that it had are lost\n"
+        summary = "records are lost or may be lost:\n  local: 0 offsets recovered, all that it had are lost\n"
         assert summary in result.stdout and "ledger:" not in result.stdout, result
         return result.returncode
 

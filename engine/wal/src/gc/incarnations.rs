@@ -101,7 +101,8 @@ async fn warn_about_others(
         warn!(
             url = bucket.handle.url(), directories = ?others,
             "the WAL prefix also holds objects of other clusters or earlier incarnations, which brokers never delete. \
-             Check remote.wal.storage.url, or see `sakia store list` and `sakia store delete`"
+             That is expected after a restore, whose source must be kept. Otherwise check remote.wal.storage.url, or \
+             see `sakia store list` and `sakia store delete`"
         );
     }
     Ok(())

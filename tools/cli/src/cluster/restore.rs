@@ -107,7 +107,7 @@ pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
     let tiered = tiered_url.as_deref().map(open).transpose()?;
     if !args.dry_run {
         let dir = config.metadata_log_dir.display();
-        args.confirm.confirm(&format!("Restore the cluster into {dir}? Its old nodes must never start again."))?;
+        args.confirm.confirm(&format!("Restore the cluster into {dir}? No node may start with its old data again."))?;
     }
     let progress = Progress::new(args.output.format(), "reading the backups and the WAL objects", Unit::None, None);
     let options = RestoreOptions {
@@ -175,8 +175,8 @@ fn to_json(outcome: RestoreOutcome, report: &RestoreReport) -> Value {
     let losses = report.losses().map(|loss| {
         json!({
             "topic": loss.topic,
-            "recovered_records": loss.recovered,
-            "lost_records": loss.lost,
+            "recovered_offsets": loss.recovered,
+            "lost_offsets": loss.lost,
             "may_have_lost_later_records": loss.may_have_lost_later_records,
         })
     });
@@ -255,7 +255,7 @@ fn loss_line(TopicLoss { topic, recovered, lost, may_have_lost_later_records }: 
         (_, 0, true) => "any later ones are lost".to_owned(),
         (_, _, true) => format!("at least {lost} lost"),
     };
-    format!("  {topic}: {} recovered, {lost}", quantity(recovered, "record"))
+    format!("  {topic}: {} recovered, {lost}", quantity(recovered, "offset"))
 }
 
 fn partition_row(partition: &PartitionReport) -> Vec<String> {
