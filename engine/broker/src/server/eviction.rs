@@ -32,6 +32,7 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Evicts segments whenever the directory at position `log_dir` of `log.dirs` is short of space. Never returns.
 pub(super) async fn run(dir: &LogDirState, log_dir: usize, shards: &[Sender<ReplicaMessage>]) {
     let eviction_log = LogRateLimiter::new(Duration::from_mins(10));
+    let roll_log = LogRateLimiter::new(Duration::from_mins(10));
     loop {
         // A drive that cannot report its space also fails the next write, which takes the directory offline.
         let Ok(space) = fs::disk_space(&dir.path).await else {
@@ -40,12 +41,20 @@ pub(super) async fn run(dir: &LogDirState, log_dir: usize, shards: &[Sender<Repl
         };
         let bytes = bytes_to_free(space, dir.full.is_raised());
         if bytes > 0 {
-            if !evict(log_dir, shards, bytes).await {
-                roll_large_segments(log_dir, shards, space.total_bytes / 100 * ACTIVE_SEGMENTS_PERCENT).await;
-            } else if eviction_log.record(1, now().as_duration()).is_some() {
+            let path = dir.path.display();
+            if evict(log_dir, shards, bytes).await {
+                if eviction_log.record(1, now().as_duration()).is_some() {
+                    info!(
+                        log_dir = %path, free_bytes = space.usable_bytes,
+                        "log directory is short of space; deleting the oldest local copies of tiered segments"
+                    );
+                }
+            } else if roll_large_segments(log_dir, shards, space.total_bytes).await
+                && roll_log.record(1, now().as_duration()).is_some()
+            {
                 info!(
-                    log_dir = %dir.path.display(), free_bytes = space.usable_bytes,
-                    "log directory is short of space; deleting the oldest local copies of tiered segments"
+                    log_dir = %path, free_bytes = space.usable_bytes,
+                    "log directory is short of space; rolling the largest active segments, so that they can be tiered"
                 );
             }
         }
@@ -85,12 +94,16 @@ async fn evict(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes: u64) ->
     is_any_selected
 }
 
-/// Only closed segments are copied to tiered storage, and the active ones of many partitions can fill a disk.
-async fn roll_large_segments(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes_max: u64) {
-    let bytes_max = bytes_max / u64::from_usize(shards.len());
+/// Only closed segments are copied to tiered storage, and the active ones of many partitions can fill a disk. Returns
+/// whether any segment was rolled.
+async fn roll_large_segments(log_dir: usize, shards: &[Sender<ReplicaMessage>], total_bytes: u64) -> bool {
+    let bytes_max = total_bytes / 100 * ACTIVE_SEGMENTS_PERCENT / u64::from_usize(shards.len());
+    let mut is_any_rolled = false;
     for mailbox in shards {
-        mailbox.request(|reply| ReplicaMessage::RollForEviction { log_dir, bytes_max, reply }).await;
+        let is_rolled = mailbox.request(|reply| ReplicaMessage::RollForEviction { log_dir, bytes_max, reply }).await;
+        is_any_rolled |= is_rolled == Some(true);
     }
+    is_any_rolled
 }
 
 struct Candidate {

@@ -54,7 +54,8 @@ async fn evict_partition(partition: Rc<Partition>, end: Offset) -> Result<(), In
 }
 
 /// Rolls the largest active segments of tiered partitions in a directory, until the others have at most `bytes_max`.
-pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_dir: usize, bytes_max: u64) {
+/// Returns whether there were any to roll.
+pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_dir: usize, bytes_max: u64) -> bool {
     let mut active = Vec::new();
     for partition in partitions.keys().iter().filter_map(|key| partitions.get(key)) {
         if partition.log_dir().index == log_dir && partition.config().is_remote_copy_enabled() {
@@ -70,6 +71,7 @@ pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_d
     });
     let rolls = largest.filter_map(|(_, key)| Some(roll_partition(partitions.get(&key)?)));
     let Ok(()) = try_join_bounded(TaskPriority::Background, CONCURRENT_EVICTIONS, rolls).await;
+    total > bytes_max
 }
 
 async fn roll_partition(partition: Rc<Partition>) -> Result<(), Infallible> {

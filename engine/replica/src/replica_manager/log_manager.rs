@@ -45,13 +45,15 @@ pub struct LogManager {
     pub(super) locations: Rc<LogLocations>,
 }
 
-/// Returns the size of a shard's journal. A journal never shrinks, so those of all shards in a log directory get about a
-/// sixteenth of its file system at most.
+/// Returns the size of a shard's journal. A journal never shrinks, so those of all shards in a log directory get about
+/// a sixteenth of its file system at most.
 fn journal_bytes(config: &BrokerConfig, total_bytes: u64) -> usize {
+    const SHARE_MIN: usize = 64 << 10;
     if total_bytes == 0 {
         return config.journal_bytes;
     }
-    config.journal_bytes.min(total_bytes.into_usize() / 16 / config.shards)
+    let share = total_bytes.into_usize() / 16 / config.shards;
+    config.journal_bytes.min(share.max(SHARE_MIN))
 }
 
 impl LogManager {

@@ -66,7 +66,8 @@ pub enum ReplicaMessage {
     /// Deletes the local copies of tiered segments up to an offset of each partition. Responds when the space is free.
     Evict { ends: BTreeMap<TopicIdPartition, Offset>, reply: OneshotSender<()> },
     /// Rolls active segments of tiered partitions in a directory, so that those that remain have at most `bytes_max`.
-    RollForEviction { log_dir: usize, bytes_max: u64, reply: OneshotSender<()> },
+    /// Returns whether any was rolled.
+    RollForEviction { log_dir: usize, bytes_max: u64, reply: OneshotSender<bool> },
     /// Returns the sizes of this shard's logs.
     LogSizes { reply: OneshotSender<Vec<LogSize>> },
     /// Returns the offsets, sizes and replication paths of this shard's partitions.

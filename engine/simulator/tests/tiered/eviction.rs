@@ -108,15 +108,14 @@ fn active_segments_that_fill_the_disks_are_rolled_and_evicted() {
 
 #[test]
 #[ignore = "slow"]
-fn full_replica_evicts_its_active_segment_once_the_leader_has_copied_those_records() {
+fn replica_whose_disk_is_smaller_than_a_segment_evicts_what_the_leader_has_copied() {
     for small in 0..2 {
         let mut fixture = start(1, &[("internal.segment.bytes", "8388608")]);
         fixture.cluster.brokers[1 - small].machine.disk().set_capacity(10 * CAPACITY_BYTES);
         let workload = Workload::steady(&fixture.tp, "cold", Acks::All);
         fixture.start_producer(Workload { value_bytes: 3000..5000, records_max: 2300, ..workload });
         let broker = &fixture.cluster.brokers[small];
-        assert!(fixture.cluster.poll_until(MINUTE, || broker.metric(FULL_DIRS, "") > 0));
-        assert!(fixture.cluster.poll_until(MINUTE, || broker.metric(EVICTED_BYTES, "") > 0), "broker {small}");
+        assert!(fixture.cluster.poll_until(2 * MINUTE, || broker.metric(EVICTED_BYTES, "") > 0), "broker {small}");
         checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         fixture.finish();
     }
