@@ -194,12 +194,9 @@ impl SegmentCatalog {
         self.readable().rev().find_map(|remote| matching_end_offset(&remote.metadata, epochs))
     }
 
-    /// Returns the offset below which other copies of the records may be deleted, for a log that ends at `log_end`.
-    /// Returns zero if there is any doubt.
-    pub fn confirmed_copied_end(&self, epochs: &EpochCache, log_end: Offset) -> Offset {
-        let copied = if self.is_complete { self.copied_end(epochs) } else { None };
-        // A segment that extends beyond the log end cannot be a copy of this log.
-        copied.filter(|end| *end <= log_end).unwrap_or(Offset::ZERO)
+    /// Like [`Self::copied_end`], but zero while the catalog is incomplete, because it may have missed a deletion.
+    pub fn confirmed_copied_end(&self, epochs: &EpochCache) -> Offset {
+        self.copied_end(epochs).filter(|_| self.is_complete).unwrap_or(Offset::ZERO)
     }
 
     /// Returns the segment with the latest leader epoch among those that contain `offset`. This serves a replica that
@@ -424,15 +421,13 @@ mod tests {
     }
 
     #[test]
-    fn copy_beyond_log_end_allows_no_deletion() {
+    fn incomplete_catalog_confirms_no_copy() {
         let all = [added(1, 0, 10, 0), updated(1, CopyFinished), added(2, 10, 30, 0), updated(2, CopyFinished)];
         let mut catalog = catalog_of(&all);
-        let copied = |catalog: &SegmentCatalog, end| {
-            catalog.confirmed_copied_end(&EpochCache::of(&[(0, 0)]), Offset::new(end)).get()
-        };
-        assert_eq!([31, 30, 29, 10].map(|end| copied(&catalog, end)), [30, 30, 0, 0]);
+        let epochs = EpochCache::of(&[(0, 0)]);
+        assert_eq!(catalog.confirmed_copied_end(&epochs), Offset::new(30));
         catalog.mark_incomplete();
-        assert_eq!(copied(&catalog, 30), 0, "an incomplete catalog may have missed a deletion");
+        assert_eq!(catalog.confirmed_copied_end(&epochs), Offset::ZERO);
     }
 
     #[test]

@@ -353,8 +353,7 @@ impl RemoteReader for TieredStorage {
 
     fn confirmed_copied_end(&self, replica: &LocalReplica) -> Offset {
         let Some(state) = self.partitions.of_replica(replica) else { return Offset::ZERO };
-        let written = state.log().written_offset();
-        state.log().with_epochs(|epochs| state.catalog.borrow().confirmed_copied_end(epochs, written))
+        state.log().with_epochs(|epochs| state.catalog.borrow().confirmed_copied_end(epochs))
     }
 
     fn read(&self, replica: &LocalReplica, fetch: &RemoteFetch<'_>, bounds: ReadBounds) -> RemoteRead {

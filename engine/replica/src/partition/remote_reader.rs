@@ -171,14 +171,21 @@ impl<'a> RemoteLog<'a> {
         self.reader()?.estimate_timestamp(self.replica, offset)
     }
 
+    /// The confirmed end of the copy, which is beyond the end of the log if this replica lags.
     fn confirmed_copied_end(&self) -> Offset {
-        self.reader().map_or(Offset::ZERO, |reader| reader.confirmed_copied_end(self.replica))
+        let reader = self.reader().filter(|_| self.is_tiered());
+        reader.map_or(Offset::ZERO, |reader| reader.confirmed_copied_end(self.replica))
+    }
+
+    /// Like [`Self::confirmed_copied_end`], but zero while this replica lacks some of the copied records.
+    fn copied_end_within_log(&self) -> Offset {
+        let copied = self.confirmed_copied_end();
+        if copied <= self.replica.log.written_offset() { copied } else { Offset::ZERO }
     }
 
     /// The offset below which every record has been deleted or is in tiered storage, so the WAL need not receive it.
     pub fn first_untiered_offset(&self) -> Offset {
-        let copied = if self.is_tiered() { self.confirmed_copied_end() } else { Offset::ZERO };
-        copied.max(self.replica.log.log_start_offset())
+        self.copied_end_within_log().max(self.replica.log.log_start_offset())
     }
 
     /// Like [`Self::first_untiered_offset`], but `None` until the metadata of a tiered log has been loaded.
@@ -192,7 +199,15 @@ impl<'a> RemoteLog<'a> {
     /// too. If the metadata partition has a single replica, WAL objects are kept until retention deletes their records.
     pub fn durably_tiered_end(&self) -> Offset {
         let is_metadata_replicated = self.reader().is_some_and(|reader| reader.is_metadata_replicated(self.replica));
-        if self.is_tiered() && is_metadata_replicated { self.confirmed_copied_end() } else { Offset::ZERO }
+        if is_metadata_replicated { self.copied_end_within_log() } else { Offset::ZERO }
+    }
+
+    /// The offset below which eviction may delete local segments.
+    ///
+    /// Unlike [`Self::local_deletion_limit`], it accepts a copy that extends beyond the log, because the leader epochs
+    /// show that the records are the same. A follower whose disk is full could otherwise never catch up.
+    pub(crate) fn eviction_limit(&self) -> Offset {
+        self.confirmed_copied_end().min(self.replica.high_watermark()).max(self.replica.log.log_start_offset())
     }
 
     /// The offset below which retention may delete local segments.

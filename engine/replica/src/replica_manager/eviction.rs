@@ -26,7 +26,7 @@ pub(super) async fn find_evictable(
     let mut evictable = Vec::new();
     for partition in partitions.keys().iter().filter_map(|key| partitions.get(key)) {
         if partition.log_dir().index == log_dir {
-            let segments = partition.log().evictable_segments(partition.remote_log().local_deletion_limit());
+            let segments = partition.log().evictable_segments(partition.remote_log().eviction_limit());
             evictable.extend(segments.into_iter().map(|segment| (partition.key(), segment)));
         }
         maybe_yield().await;
@@ -43,7 +43,7 @@ pub(super) async fn evict(partitions: Rc<PartitionRegistry>, ends: BTreeMap<Topi
 async fn evict_partition(partition: Rc<Partition>, end: Offset) -> Result<(), Infallible> {
     let log = partition.log();
     // The topic's config or the log may have changed since the segments were selected.
-    let end = end.min(partition.remote_log().local_deletion_limit());
+    let end = end.min(partition.remote_log().eviction_limit());
     let selected = log.evictable_segments(end);
     if let Err(error) = log.evict_segments(end).await {
         partition.log_dir().report_error(partition.key(), &error);

@@ -1,7 +1,8 @@
 //! A filling disk deletes its local copies of tiered segments, oldest first, and nothing else.
 
-use sakia_io::sim::sample_seeds;
-use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
+use sakia_io::sim::{Crash, sample_seeds};
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST_TIERED};
+use sakia_store::simulated::Availability;
 
 use crate::checkers::checks;
 use crate::checkers::history::Acks;
@@ -18,10 +19,12 @@ const FULL_DIRS: &str = "sakia_log_dirs_full";
 /// Local retention never applies with these configs.
 const CONFIGS: [(&str, &str); 2] = [("local.retention.bytes", "-2"), ("internal.segment.bytes", "65536")];
 
+const BROKER_CONFIGS: [(&str, &str); 2] =
+    [("log.dir.reserved.bytes", "1048576"), ("remote.log.manager.task.interval.ms", "100")];
+
 /// Starts two brokers with small disks, and a producer that writes about 500 KB/s.
 fn start(seed: u64, configs: &[(&'static str, &'static str)]) -> Fixture {
-    let broker_configs = [("log.dir.reserved.bytes", "1048576"), ("remote.log.manager.task.interval.ms", "100")];
-    let fixture = Fixture::idle(seed, 2, 2, &[&CONFIGS, configs].concat(), &broker_configs);
+    let fixture = Fixture::idle(seed, 2, 2, &[&CONFIGS, configs].concat(), &BROKER_CONFIGS);
     for disk in fixture.cluster.brokers.iter().map(|broker| broker.machine.disk()) {
         disk.set_capacity(CAPACITY_BYTES);
     }
@@ -119,6 +122,29 @@ fn replica_whose_disk_is_smaller_than_a_segment_evicts_what_the_leader_has_copie
         checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         fixture.finish();
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn full_follower_that_has_fallen_behind_tiered_storage_evicts_and_catches_up() {
+    let broker_configs = [&BROKER_CONFIGS[..], &[("remote.log.metadata.topic.replication.factor", "3")]].concat();
+    let mut fixture = Fixture::idle(1, 3, 3, &CONFIGS, &broker_configs);
+    let follower = (checks::leader_of(&fixture.cluster, &fixture.tp) + 1) % 3;
+    fixture.cluster.brokers[follower].machine.disk().set_capacity(CAPACITY_BYTES);
+    fixture.cluster.world.run_for(2 * SECOND);
+    fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Down);
+    let workload = Workload::steady(&fixture.tp, "cold", Acks::All);
+    fixture.start_producer(Workload { value_bytes: 3000..5000, records_max: 2300, ..workload });
+    assert!(fixture.cluster.poll_until(MINUTE, || acknowledged(&fixture.history, &fixture.tp) > 2200));
+    assert_eq!(fixture.cluster.brokers[follower].metric(FULL_DIRS, ""), 1);
+
+    // The follower is down until the copy extends beyond its log.
+    fixture.cluster.crash_broker(follower, Crash::Kill);
+    fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Up);
+    assert!(fixture.cluster.poll_until(MINUTE, || fixture.offset(LATEST_TIERED) > 2100));
+    fixture.cluster.start_broker(follower);
+    checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+    fixture.finish();
 }
 
 #[test]
