@@ -42,10 +42,14 @@ const DIRECT_BYTES: &str = "sakia_relay_direct_bytes_total";
 
 /// Starts at least three brokers, each in its own zone, and a topic with relays whose partitions have these replicas.
 fn start(replicas: Vec<Vec<i32>>, configs: &[(&'static str, &str)]) -> Cluster {
+    start_with(1, 2, replicas, configs)
+}
+
+fn start_with(seed: u64, shards: usize, replicas: Vec<Vec<i32>>, configs: &[(&'static str, &str)]) -> Cluster {
     let configs = configs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
     let last_id = replicas.iter().flatten().copied().fold(3, i32::max);
     let brokers = usize::try_from(last_id).expect("IDs are positive");
-    let cluster = Cluster::started(1, &ClusterSpec { brokers, shards: 2, configs, ..ClusterSpec::default() });
+    let cluster = Cluster::started(seed, &ClusterSpec { brokers, shards, configs, ..ClusterSpec::default() });
     create_topic(&cluster, replicas);
     cluster
 }
@@ -282,10 +286,15 @@ fn route_change_in_one_zone_fails_no_batch_of_another() {
     assert!(leader_epoch(&cluster) >= first_epoch + 2, "the relay of az3 has not left and returned");
 }
 
-/// The route changes before the leader's proposal of its successor reaches the controller.
+/// The route changes before the leader's proposal of its successor reaches the controller. The seed decides whether the
+/// rejection or the new leader epoch reaches the leader first.
 #[test]
 fn preferred_election_survives_a_route_change() {
-    let mut cluster = start(vec![vec![1, 2, 3]], &[]);
+    sample_seeds(1..=8).for_each(elect_preferred_leader_during_a_route_change);
+}
+
+fn elect_preferred_leader_during_a_route_change(seed: u64) {
+    let mut cluster = start_with(seed, 2, vec![vec![1, 2, 3]], &[]);
     cluster.stop_broker(0);
     cluster.start_broker(0);
     checks::wait_full_isr(&cluster, &[(TOPIC.to_owned(), 0)]);
@@ -516,8 +525,8 @@ fn relay_sends_directly_if_that_is_cheaper_or_the_bucket_would_throttle_the_prod
 
 #[test]
 fn stalled_partition_delays_no_other_client_of_the_session() {
-    let configs = [("replica.lag.time.max.ms", "30000"), ("broker.session.timeout.ms", "30000"), ("shards", "1")];
-    let cluster = start(vec![vec![1, 2, 3], vec![1, 2, 4]], &configs);
+    let configs = [("replica.lag.time.max.ms", "30000"), ("broker.session.timeout.ms", "30000")];
+    let cluster = start_with(1, 1, vec![vec![1, 2, 3], vec![1, 2, 4]], &configs);
     cluster.brokers[2].machine.pause();
     let hosts = ["az2".to_owned()];
     cluster.with_client("app", async move |_| {
@@ -833,8 +842,7 @@ pub fn forged_repeated_and_late_requests_append_nothing() {
 }
 
 /// Gives the relayed requests of the only shard windows of 1 MiB, and the downloads of the broker as much.
-const SMALL_MEMORY: [(&str, &str); 5] = [
-    ("shards", "1"),
+const SMALL_MEMORY: [(&str, &str); 4] = [
     ("queued.max.request.bytes", "2097152"),
     ("socket.request.max.bytes", "1048576"),
     ("replica.lag.time.max.ms", "30000"),
@@ -867,7 +875,7 @@ fn request_that_arrives_after_its_relay_may_have_timed_out_appends_nothing() {
 
 #[test]
 fn sessions_share_one_bound_on_their_pending_requests() {
-    start(vec![vec![1]], &SMALL_MEMORY).with_client("app", async |_| {
+    start_with(1, 1, vec![vec![1]], &SMALL_MEMORY).with_client("app", async |_| {
         // Each request waits for a predecessor that never arrives.
         let send_stuck_request = async || {
             let (peer, session) = open_session().await;
@@ -887,7 +895,7 @@ fn sessions_share_one_bound_on_their_pending_requests() {
 
 #[test]
 fn small_request_that_decodes_into_much_memory_delays_the_next_one() {
-    let cluster = start(vec![vec![1, 2]], &SMALL_MEMORY);
+    let cluster = start_with(1, 1, vec![vec![1, 2]], &SMALL_MEMORY);
     cluster.brokers[1].machine.pause();
     cluster.with_client("app", async |_| {
         let (peer, session) = open_session().await;
@@ -905,7 +913,7 @@ fn small_request_that_decodes_into_much_memory_delays_the_next_one() {
 
 #[test]
 fn waiting_request_does_not_start_after_its_relay_may_have_timed_out() {
-    let cluster = start(vec![vec![1, 2]], &SMALL_MEMORY);
+    let cluster = start_with(1, 1, vec![vec![1, 2]], &SMALL_MEMORY);
     cluster.brokers[1].machine.pause();
     cluster.with_client("app", async |_| {
         let (peer, session) = open_session().await;
@@ -924,7 +932,7 @@ fn waiting_request_does_not_start_after_its_relay_may_have_timed_out() {
 
 #[test]
 fn references_to_small_slices_of_large_ranges_start_a_bounded_number_of_downloads() {
-    let cluster = start(vec![vec![1]], &SMALL_MEMORY);
+    let cluster = start_with(1, 1, vec![vec![1]], &SMALL_MEMORY);
     cluster.bucket.change_faults(|faults| faults.extra_latency = 100 * MS);
     cluster.with_client("app", async |_| {
         let (peer, session_id) = open_session().await;

@@ -78,7 +78,11 @@ impl IsrProposer {
                 let partition = replica.key.partition;
                 debug!(topic = %replica.topic, %partition, error = code.name(), "controller rejected an ISR change");
                 replica.context.metrics.replication.failed_isr_updates.increment();
-                replica.advance_high_watermark(state.on_proposal_rejected(proposal, clock()));
+                // The response can overtake the metadata with the new leader epoch. If this broker leads that epoch too,
+                // it continues a transfer that is still pending.
+                if code != ErrorCode::FencedLeaderEpoch {
+                    replica.advance_high_watermark(state.on_proposal_rejected(proposal, clock()));
+                }
             }
             ProposalOutcome::Unknown => self.must_retry = true,
         }
