@@ -25,6 +25,9 @@ const EXTRA_REQUESTS_MAX: usize = 50;
 /// The most objects in the first read-ahead window of a lagging follower (`InFlightLimit::MIN`).
 const FIRST_WINDOW_OBJECTS: usize = 128;
 
+/// The objects below a checkpoint after which a recovery begins its scan again (`SHORT_REPLAY_OBJECTS`).
+const SHORT_REPLAY_OBJECTS: usize = 256;
+
 /// The purposes that read or write each object once. Garbage collection repeats its requests at every pass.
 const CHECKED_PURPOSES: [Purpose; 4] = [Purpose::Wal, Purpose::Follower, Purpose::Relay, Purpose::Recovery];
 
@@ -80,6 +83,8 @@ impl RequestChecker {
             // A follower needs one GET, and a second one for the partitions that start to catch up later. Those that
             // must truncate first can start later still, and download their first read-ahead window a third time.
             Purpose::Follower if !has_gap => 2 * objects + objects.min(FIRST_WINDOW_OBJECTS),
+            // A log that is far behind has the heads read a second time, so that it does not delay other recoveries.
+            Purpose::Recovery if objects > SHORT_REPLAY_OBJECTS => 4 * objects,
             // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
             // head of an object, and its slices for the replay and for the backfill.
             _ => 3 * objects,

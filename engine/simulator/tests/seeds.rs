@@ -46,7 +46,8 @@ use crate::tests::failover::failover_matrix;
 /// a broker with a slow disk stops with many unwritten segments. In seed 3164109854, garbage collection polls closed
 /// streams. In seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times. In
 /// seed 1021651695, they start to catch up at three different times, the last ones after a truncation. In
-/// seed 1021651893, a partition is taken over after a reassignment has lowered its replication factor.
+/// seed 1021651893, a partition is taken over after a reassignment has lowered its replication factor. In
+/// seed 1067195731, a new leader scans three streams twice, because its logs are far behind.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -68,6 +69,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     15_828_599,
     1_021_651_695,
     1_021_651_893,
+    1_067_195_731,
     1_283_048_350,
     1_283_048_603,
     3_164_109_854,
