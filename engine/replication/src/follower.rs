@@ -293,8 +293,7 @@ impl FollowerState {
         self.buffered_bytes = 0;
     }
 
-    /// Records that the log was reset to the leader's log start offset, above its previous end. Returns the high
-    /// watermark if it advanced.
+    /// Records that the log was emptied and continues at `start`. Returns the high watermark if it advanced.
     pub fn on_reset(&mut self, start: Offset, generation: u64) -> Option<Offset> {
         self.on_truncated(start, generation);
         self.advance()

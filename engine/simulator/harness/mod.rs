@@ -17,6 +17,7 @@ pub mod client_config;
 pub mod cluster;
 pub mod generator;
 pub mod large_scenarios;
+pub mod open_transaction;
 pub mod path_steps;
 pub mod scenario;
 pub mod scenario_builder;

@@ -44,6 +44,7 @@ use crate::tests::placement::fill;
 use crate::tests::placement::reassignments;
 use crate::tests::replication::read_replicas;
 use crate::tests::seeds::{self, ScenarioKind};
+use crate::tests::tiered::unclean_election;
 use crate::tests::wal::direct_reads;
 use crate::tests::wal::relay;
 
@@ -379,6 +380,10 @@ mutation_tests! {
     detects_tiered_records_skipped_without_state:
         SkipTieredState within 1 seeds of Test(fill::replica_that_starts_at_the_end_of_tiered_storage_can_lead),
         expected_failures ["the new leader has other offsets", "is out of range"];
+
+    detects_truncation_into_tiered_storage_without_state:
+        SkipTieredReplay within 1 seeds of Test(unclean_election::truncation_into_remote_segment_keeps_producer_state),
+        expected_failures ["a retry was appended again"];
 
     detects_scan_of_fill_objects:
         ScanFillObjects within 1 seeds of Test(fill::unclean_leader_recovers_the_records_behind_fill_objects),

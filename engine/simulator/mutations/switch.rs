@@ -88,6 +88,8 @@ pub enum Mutation {
     SkipFirstBackup,
     /// R29: A new replica skips the records in tiered storage without restoring the state of the log from there.
     SkipTieredState,
+    /// R29: A replica that truncates into a remote segment continues without producer state.
+    SkipTieredReplay,
     /// R30: The scan after an unclean election reads fill objects like any others.
     ScanFillObjects,
     /// R22: Events of tiered storage are committed without a sync, and leaders do not repair the resulting gaps.

@@ -12,13 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sleep;
 use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{blocking, maybe_yield, sleep};
+use sakia_log::producers::ProducerState;
 use sakia_log::{AtLeastOne, LogReset, ReadBounds, TimestampQuery, snapshot};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::headers;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
+use sakia_protocol::transaction::TxnMarker;
 use sakia_remote::tiered::SegmentManifest;
 use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::partition::remote_reader::{
@@ -33,8 +36,11 @@ use crate::partitions::TieredPartition;
 use crate::read_ahead::{ReadCursor, ReadCursors, read_ahead};
 use crate::read_cache::{CacheLookup, Extent, RemoteReadCache, Requester, WakeCallback};
 
-/// How often a timestamp lookup checks whether the metadata or a download has arrived.
+/// How often a lookup that may wait checks whether the metadata or a download has arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The cache remembers a failed download for several seconds, and only then repeats it.
+const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of looking for the records at an offset.
 enum ExtentLookup {
@@ -287,6 +293,68 @@ impl<'a> SegmentReader<'a> {
         RemoteAuxState::Ready(Box::new(LogReset { at: remote.metadata.next, start: log_start, epochs, producers }))
     }
 
+    /// Replays the batches below `end` onto the latest producer snapshot before them, and returns the resulting one.
+    pub(crate) async fn producer_snapshot(&self, end: Offset) -> Option<Bytes> {
+        while !self.state.is_metadata_loaded() {
+            sleep(POLL_INTERVAL).await;
+        }
+        let from_start = || (self.state.log().log_start_offset(), ProducerState::default());
+        let (mut offset, mut producers) = self.latest_producer_state(end).await.unwrap_or_else(from_start);
+        while offset < end {
+            let (remote, valid_end) = self.state.segment_at(offset)?;
+            if remote.metadata.base > offset {
+                // The deleted records in between may have ended transactions, which would otherwise stay open.
+                producers = ProducerState::default();
+            }
+            let offsets = offset..valid_end.min(end);
+            offset = offsets.end;
+            self.replay_segment(&remote, offsets, &mut producers).await?;
+        }
+        Some(blocking(move || snapshot::encode(&producers)).await.into())
+    }
+
+    /// Returns the latest offset up to `end` at which a manifest has a valid producer snapshot, and that state.
+    async fn latest_producer_state(&self, end: Offset) -> Option<(Offset, ProducerState)> {
+        for (remote, valid_end) in self.state.readable_segments().into_iter().rev() {
+            if remote.metadata.next == valid_end
+                && valid_end <= end
+                && let Some(manifest) = self.download_manifest(&remote).await
+                && let Ok(producers) = snapshot::load(manifest.producers.clone(), valid_end).await
+            {
+                return Some((valid_end, producers));
+            }
+        }
+        None
+    }
+
+    /// Records the batches of a segment that end within `offsets`. Returns `None` if an object is lost.
+    async fn replay_segment(
+        &self,
+        remote: &RemoteSegment,
+        mut offsets: Range<Offset>,
+        producers: &mut ProducerState,
+    ) -> Option<()> {
+        let manifest = self.download_manifest(remote).await?;
+        // A segment that was compacted may have no block at its last offsets.
+        while !offsets.is_empty() && manifest.range_at(offsets.clone(), 0).is_some() {
+            let max_bytes = self.cache.fair_get_bytes().min(self.cache.max_get_bytes());
+            let extent = retry_download(|| self.extent_at(remote, &manifest, offsets.clone(), max_bytes)).await?;
+            self.cache.unpin(&self.requester, &extent);
+            let is_wanted = |next: Offset| offsets.start < next && next <= offsets.end;
+            for batch in headers(&extent.bytes).filter(|batch| is_wanted(batch.header.next_offset())) {
+                let is_marker = batch.header.attributes.is_control();
+                producers.record(&batch.header, if is_marker { TxnMarker::from_batch(batch.bytes) } else { None });
+            }
+            offsets.start = extent.offsets.end;
+            maybe_yield().await;
+        }
+        Some(())
+    }
+
+    async fn download_manifest(&self, remote: &RemoteSegment) -> Option<Rc<SegmentManifest>> {
+        retry_download(|| self.cache.manifest(&self.requester, remote, self.waker())).await
+    }
+
     /// Finds the first remote record that matches `query`. The caller applies the timeout.
     pub(crate) async fn offset_for_timestamp(
         &self,
@@ -346,7 +414,7 @@ impl<'a> SegmentReader<'a> {
     async fn search_segment(&self, remote: &RemoteSegment, timestamp_ms: i64) -> RemoteOffsetResult {
         let manifest = wait_for_download(|| self.cache.manifest(&self.requester, remote, self.waker())).await?;
         for offset in manifest.blocks_since(timestamp_ms) {
-            let extent = wait_for_download(|| self.block_at(remote, &manifest, offset)).await?;
+            let extent = wait_for_download(|| self.extent_at(remote, &manifest, offset..offset, 0)).await?;
             self.cache.unpin(&self.requester, &extent);
             let found = self.state.log().search_batches(&extent.bytes, timestamp_ms).await;
             if let Some(found) = found.map_err(|_| ErrorCode::CorruptMessage)? {
@@ -356,10 +424,18 @@ impl<'a> SegmentReader<'a> {
         Ok(None)
     }
 
-    /// Looks up the extent that contains `offset`. On a miss, downloads a single block.
-    fn block_at(&self, remote: &RemoteSegment, manifest: &SegmentManifest, offset: Offset) -> CacheLookup<Rc<Extent>> {
-        self.cache.extent(&self.requester, remote, offset, self.waker()).unwrap_or_else(|| {
-            let range = manifest.range_at(offset..offset, 0).expect("the offset is that of a block");
+    /// Looks up the extent that contains `offsets.start`. On a miss, downloads that block, and as many of those up to
+    /// `offsets.end` as fit `max_bytes`.
+    fn extent_at(
+        &self,
+        remote: &RemoteSegment,
+        manifest: &SegmentManifest,
+        offsets: Range<Offset>,
+        max_bytes: usize,
+    ) -> CacheLookup<Rc<Extent>> {
+        self.cache.extent(&self.requester, remote, offsets.start, self.waker()).unwrap_or_else(|| {
+            let range = self.cache.range_at(&self.requester, remote, manifest, offsets, max_bytes);
+            let range = range.expect("the segment has a block at or after the offset");
             self.cache.request_range(&self.requester, remote, manifest, &range, Some(self.waker()));
             CacheLookup::Pending
         })
@@ -373,6 +449,18 @@ async fn wait_for_download<T>(mut lookup: impl FnMut() -> CacheLookup<T>) -> Res
             CacheLookup::Hit(value) => return Ok(value),
             CacheLookup::Failed | CacheLookup::Lost => return Err(ErrorCode::KafkaStorageError),
             CacheLookup::Pending => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Polls the cache until it has the object, however often the download fails. Returns `None` if the object is lost.
+async fn retry_download<T>(mut lookup: impl FnMut() -> CacheLookup<T>) -> Option<T> {
+    loop {
+        match lookup() {
+            CacheLookup::Hit(value) => return Some(value),
+            CacheLookup::Lost => return None,
+            CacheLookup::Pending => sleep(POLL_INTERVAL).await,
+            CacheLookup::Failed => sleep(FAILED_POLL_INTERVAL).await,
         }
     }
 }

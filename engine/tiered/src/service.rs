@@ -6,6 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use sakia_config::{BrokerConfig, CONCURRENT_COPIES_MAX, TieredStorageConfig};
 use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{RateLimiter, TaskPriority, now, sleep, spawn, timeout, yield_to_io};
@@ -397,5 +398,16 @@ impl RemoteReader for TieredStorage {
             return RemoteAuxState::Pending;
         }
         SegmentReader::new(&self.read_cache, &state, None).aux_state(log_start, local_start)
+    }
+
+    fn producer_snapshot<'a>(
+        &'a self,
+        replica: &'a LocalReplica,
+        end: Offset,
+    ) -> Pin<Box<dyn Future<Output = Option<Bytes>> + 'a>> {
+        Box::pin(async move {
+            let state = self.partitions.of_replica(replica)?;
+            SegmentReader::new(&self.read_cache, &state, None).producer_snapshot(end).await
+        })
     }
 }

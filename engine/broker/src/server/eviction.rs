@@ -40,23 +40,18 @@ pub(super) async fn run(dir: &LogDirState, log_dir: usize, shards: &[Sender<Repl
             continue;
         };
         let bytes = bytes_to_free(space, dir.full.is_raised());
-        if bytes > 0 {
-            let path = dir.path.display();
-            if evict(log_dir, shards, bytes).await {
-                if eviction_log.record(1, now().as_duration()).is_some() {
-                    info!(
-                        log_dir = %path, free_bytes = space.usable_bytes,
-                        "log directory is short of space; deleting the oldest local copies of tiered segments"
-                    );
-                }
-            } else if roll_large_segments(log_dir, shards, space.total_bytes).await
-                && roll_log.record(1, now().as_duration()).is_some()
-            {
-                info!(
-                    log_dir = %path, free_bytes = space.usable_bytes,
-                    "log directory is short of space; rolling the largest active segments, so that they can be tiered"
-                );
-            }
+        let path = dir.path.display();
+        let is_due = |log: &LogRateLimiter| log.record(1, now().as_duration()).is_some();
+        match free_space(log_dir, shards, bytes, space.total_bytes).await {
+            Some(Relief::Evicted) if is_due(&eviction_log) => info!(
+                log_dir = %path, free_bytes = space.usable_bytes,
+                "log directory is short of space; deleting the oldest local copies of tiered segments"
+            ),
+            Some(Relief::Rolled) if is_due(&roll_log) => info!(
+                log_dir = %path, free_bytes = space.usable_bytes,
+                "log directory is short of space; rolling the largest active segments, so that they can be tiered"
+            ),
+            _ => {}
         }
         let time_to_fill = Duration::from_millis(space.usable_bytes / WRITE_BYTES_PER_MS_MAX);
         sleep(time_to_fill.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)).await;
@@ -69,6 +64,22 @@ fn bytes_to_free(space: DiskSpace, is_full: bool) -> u64 {
         (total_bytes / 100 * END_PERCENT).saturating_sub(usable_bytes)
     } else {
         0
+    }
+}
+
+/// What was done about a shortage of space.
+enum Relief {
+    Evicted,
+    Rolled,
+}
+
+async fn free_space(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes: u64, total_bytes: u64) -> Option<Relief> {
+    if bytes == 0 {
+        None
+    } else if evict(log_dir, shards, bytes).await {
+        Some(Relief::Evicted)
+    } else {
+        roll_large_segments(log_dir, shards, total_bytes).await.then_some(Relief::Rolled)
     }
 }
 

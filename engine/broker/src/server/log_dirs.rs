@@ -196,7 +196,7 @@ async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>, log_dir_count: 
     };
     let metadata_checkpoint = MetadataCheckpoint::read(path).await?;
     let mut contents = LogDirContents { origin, directory_id, metadata_checkpoint, ..LogDirContents::default() };
-    contents.total_bytes = fs::disk_space(path).await.map_or(0, |space| space.total_bytes);
+    contents.total_bytes = fs::disk_space(path).await.ok().map(|space| space.total_bytes).filter(|bytes| *bytes > 0);
     contents.may_be_remounted = origin == LogDirOrigin::Existing && !dir.has_stayed_mounted();
     contents.inventory = inventory::read(path, log_dir_count).await?;
     read_partitions(dir, &mut contents).await?;

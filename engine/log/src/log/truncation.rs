@@ -50,20 +50,20 @@ impl Log {
     /// point, so the caller must checkpoint it before appending again.
     ///
     /// # Errors
-    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the log cannot be read, and [`LogError::DiskFull`] if it
-    /// cannot be written. Nothing is truncated in these cases.
+    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the log cannot be read, [`LogError::DiskFull`] if it cannot
+    /// be written, and [`LogError::InTieredStorage`] if the truncation needs [`Self::reset_below_local_start`]. Nothing
+    /// is truncated in these cases.
     pub async fn truncate(&self, to: Offset) -> Result<(), LogError> {
         let Parts { health, store, writer, .. } = &*self.0;
         // Lock before reading any offset, because retention may advance past `to` while this call waits.
         let maintenance = store.maintenance_lock.lock().await;
-        if to < self.local_log_start_offset() {
+        if to < self.log_start_offset() {
             drop(maintenance);
-            if to < self.log_start_offset() {
-                return self.truncate_fully_and_start_at(to).await;
-            }
-            let mut epochs = self.with_epochs(EpochCache::clone);
-            epochs.truncate_from_end(to);
-            return self.reset(LogReset { at: to, start: self.log_start_offset(), epochs, producers: None }).await;
+            return self.truncate_fully_and_start_at(to).await;
+        }
+        let local_start = self.local_log_start_offset();
+        if to < local_start {
+            return Err(LogError::InTieredStorage { requested: to, local_start });
         }
         let _write_guard = writer.write_lock.lock().await;
         health.check_open()?;
@@ -81,6 +81,18 @@ impl Log {
         self.apply_truncation(plan).await.map_err(|error| health.fail_if_disk_full(error))?;
         guard.end();
         Ok(())
+    }
+
+    /// Returns the reset that truncates the log to `to`, if that is between the log start offset and the local log
+    /// start offset. The local files do not have the producer state there, so the caller should add it.
+    pub fn reset_below_local_start(&self, to: Offset) -> Option<LogReset> {
+        let start = self.log_start_offset();
+        if !(start..self.local_log_start_offset()).contains(&to) {
+            return None;
+        }
+        let mut epochs = self.with_epochs(EpochCache::clone);
+        epochs.truncate_from_end(to);
+        Some(LogReset { at: to, start, epochs, producers: None })
     }
 
     async fn plan_truncation(&self, to: Offset) -> Result<TruncationPlan, LogError> {

@@ -124,6 +124,14 @@ pub trait RemoteReader {
 
     /// Returns the state for a log that starts at `log_start` and whose local segments are to start at `local_start`.
     fn aux_state(&self, replica: &LocalReplica, log_start: Offset, local_start: Offset) -> RemoteAuxState;
+
+    /// Returns the producer snapshot at `end`, which need not be the end of a segment. It waits for as long as the
+    /// store is unavailable, and returns `None` if records that it needs are lost.
+    fn producer_snapshot<'a>(
+        &'a self,
+        replica: &'a LocalReplica,
+        end: Offset,
+    ) -> Pin<Box<dyn Future<Output = Option<Bytes>> + 'a>>;
 }
 
 /// The part of one replica's log that is in tiered storage. On a broker without tiered storage, it is empty.
@@ -171,16 +179,14 @@ impl<'a> RemoteLog<'a> {
         self.reader()?.estimate_timestamp(self.replica, offset)
     }
 
-    /// The confirmed end of the copy, which is beyond the end of the log if this replica lags.
+    /// The offset up to which tiered storage certainly has the records. It is beyond the log end if this replica lags.
     fn confirmed_copied_end(&self) -> Offset {
         let reader = self.reader().filter(|_| self.is_tiered());
         reader.map_or(Offset::ZERO, |reader| reader.confirmed_copied_end(self.replica))
     }
 
-    /// Like [`Self::confirmed_copied_end`], but zero while this replica lacks some of the copied records.
     fn copied_end_within_log(&self) -> Offset {
-        let copied = self.confirmed_copied_end();
-        if copied <= self.replica.log.written_offset() { copied } else { Offset::ZERO }
+        within_log(self.confirmed_copied_end(), self.replica.log.written_offset())
     }
 
     /// The offset below which every record has been deleted or is in tiered storage, so the WAL need not receive it.
@@ -226,6 +232,14 @@ impl<'a> RemoteLog<'a> {
         self.reader().map_or(RemoteAuxState::NotTiered, |reader| reader.aux_state(self.replica, log_start, local_start))
     }
 
+    /// See [`RemoteReader::producer_snapshot`].
+    pub(super) async fn producer_snapshot(&self, end: Offset) -> Option<Bytes> {
+        if !self.replica.config().may_have_remote_segments() {
+            return None;
+        }
+        self.reader()?.producer_snapshot(self.replica, end).await
+    }
+
     /// Finds the first remote record with a timestamp of at least `min_timestamp_ms`. For [`TimestampQuery::Max`] it
     /// finds the first record with the largest such timestamp.
     ///
@@ -260,5 +274,21 @@ impl<'a> RemoteLog<'a> {
             return Some(local_start);
         }
         self.is_metadata_loaded().then(|| self.first_untiered_offset().max(local_start))
+    }
+}
+
+/// Returns `copied_end`, or zero if a log that ends at `log_end` is missing some of the copied records.
+fn within_log(copied_end: Offset, log_end: Offset) -> Offset {
+    if copied_end <= log_end { copied_end } else { Offset::ZERO }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_beyond_log_end_allows_no_deletion() {
+        let confirmed = |log_end| within_log(Offset::new(30), Offset::new(log_end)).get();
+        assert_eq!([31, 30, 29, 10].map(confirmed), [30, 30, 0, 0]);
     }
 }

@@ -4,21 +4,22 @@
 //! the log offline. No new role starts until it has ended.
 
 use std::fmt;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, sleep, spawn};
+use sakia_io::{TaskPriority, now, sleep, spawn, timeout};
 use sakia_log::{DISK_FULL_RETRY_INTERVAL, LogError, LogReset};
 use sakia_protocol::ids::Offset;
 use tracing::{error, info, warn};
 
 use super::Partition;
 
-/// How often a replica with a corrupt log checks whether it is still eligible to lead.
-const ELIGIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a replica that has to wait before a truncation checks whether the wait has ended.
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often such a replica logs that it is still waiting.
-const ELIGIBILITY_LOG_INTERVAL: Duration = Duration::from_mins(1);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// What to remove from a log.
 #[derive(Clone)]
@@ -62,13 +63,27 @@ impl Partition {
         drop(follower);
 
         let generation = self.replica.begin_generation();
-        self.role_mut().begin_truncation();
         let partition = self.clone();
+        if let Truncation::To(offset) = truncation
+            && let Some(reset) = self.log().reset_below_local_start(offset)
+        {
+            // The wait for the store must not delay a new role, so the truncation begins only after it.
+            spawn(TaskPriority::Foreground, async move {
+                let is_needed = || generation == partition.generation();
+                if let Some(reset) = partition.with_tiered_producers(reset, is_needed).await {
+                    partition.truncate_as_follower(Truncation::Reset(Box::new(reset)));
+                }
+            })
+            .detach();
+            return;
+        }
+        self.role_mut().begin_truncation();
         spawn(TaskPriority::Foreground, async move {
             match partition.run_truncation(truncation.clone(), generation).await {
                 Ok(()) => {}
                 Err(error @ (LogError::Closed | LogError::Offline(_))) => partition.replica.report_error(&error),
-                Err(LogError::DiskFull(_)) => {
+                // Local retention may have passed the truncation offset since the check above.
+                Err(LogError::DiskFull(_) | LogError::InTieredStorage { .. }) => {
                     sleep(DISK_FULL_RETRY_INTERVAL).await;
                     if generation == partition.generation() {
                         partition.truncate_as_follower(truncation);
@@ -78,6 +93,34 @@ impl Partition {
             }
         })
         .detach();
+    }
+
+    /// Adds the producer state to a reset at an offset inside a remote segment (R29), which only an unclean election
+    /// causes. Returns `None` if `is_needed` becomes false first.
+    pub async fn with_tiered_producers(&self, mut reset: LogReset, is_needed: impl Fn() -> bool) -> Option<LogReset> {
+        let topic = self.topic();
+        let partition = self.key().partition;
+        let offset = reset.at;
+        let remote_log = self.remote_log();
+        let mut snapshot = pin!(remote_log.producer_snapshot(offset));
+        let mut next_warning = now() + WAIT_LOG_INTERVAL;
+        reset.producers = loop {
+            let result = timeout(WAIT_POLL_INTERVAL, &mut snapshot).await;
+            if !is_needed() {
+                return None;
+            }
+            if let Ok(producers) = result {
+                break producers;
+            }
+            if now() >= next_warning {
+                next_warning = now() + WAIT_LOG_INTERVAL;
+                warn!(%topic, %partition, %offset, "still waiting for tiered storage to rebuild the producer state");
+            }
+        };
+        if reset.producers.is_none() && self.config().may_have_remote_segments() {
+            warn!(%topic, %partition, %offset, "tiered storage is missing records; continuing without producer state");
+        }
+        Some(reset)
     }
 
     /// Truncates the log of a recovering replica. The returned future must not be dropped before it completes.
@@ -167,12 +210,12 @@ impl Partition {
             if !self.replica.context.metadata.is_eligible_leader(&self.replica.key) {
                 break;
             }
-            if since_logged >= ELIGIBILITY_LOG_INTERVAL {
+            if since_logged >= WAIT_LOG_INTERVAL {
                 since_logged = Duration::ZERO;
                 warn!(%topic, %partition, %error, "cannot replace corrupt log while this replica is eligible to lead");
             }
-            sleep(ELIGIBILITY_POLL_INTERVAL).await;
-            since_logged += ELIGIBILITY_POLL_INTERVAL;
+            sleep(WAIT_POLL_INTERVAL).await;
+            since_logged += WAIT_POLL_INTERVAL;
         }
         info!(%topic, %partition, "discarding corrupt log and replicating the partition from the leader again");
         self.truncate_as_follower(Truncation::FullyAndStartAt(self.log().log_start_offset()));

@@ -64,14 +64,17 @@ pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_d
         maybe_yield().await;
     }
     active.sort_unstable();
-    let mut total = 0;
-    let largest = active.into_iter().skip_while(|(bytes, _)| {
-        total += bytes;
-        total <= bytes_max
-    });
-    let rolls = largest.filter_map(|(_, key)| Some(roll_partition(partitions.get(&key)?)));
+    let mut total: u64 = active.iter().map(|(bytes, _)| bytes).sum();
+    let mut largest = Vec::new();
+    while total > bytes_max
+        && let Some((bytes, key)) = active.pop()
+    {
+        total -= bytes;
+        largest.push(key);
+    }
+    let rolls = largest.iter().filter_map(|key| Some(roll_partition(partitions.get(key)?)));
     let Ok(()) = try_join_bounded(TaskPriority::Background, CONCURRENT_EVICTIONS, rolls).await;
-    total > bytes_max
+    !largest.is_empty()
 }
 
 async fn roll_partition(partition: Rc<Partition>) -> Result<(), Infallible> {

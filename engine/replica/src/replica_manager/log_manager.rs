@@ -47,11 +47,9 @@ pub struct LogManager {
 
 /// Returns the size of a shard's journal. A journal never shrinks, so those of all shards in a log directory get about
 /// a sixteenth of its file system at most.
-fn journal_bytes(config: &BrokerConfig, total_bytes: u64) -> usize {
+fn journal_bytes(config: &BrokerConfig, total_bytes: Option<u64>) -> usize {
     const SHARE_MIN: usize = 64 << 10;
-    if total_bytes == 0 {
-        return config.journal_bytes;
-    }
+    let Some(total_bytes) = total_bytes else { return config.journal_bytes };
     let share = total_bytes.into_usize() / 16 / config.shards;
     config.journal_bytes.min(share.max(SHARE_MIN))
 }

@@ -37,8 +37,8 @@ pub struct LogDirContents {
     pub origin: LogDirOrigin,
     /// `directory.id`, or zero if the directory is unreadable.
     pub directory_id: Uuid,
-    /// The size of the file system, or zero if it is unknown.
-    pub total_bytes: u64,
+    /// The size of the file system, if it reports one.
+    pub total_bytes: Option<u64>,
     /// Whether the file system may have been mounted again since an earlier process used the directory.
     pub may_be_remounted: bool,
     /// The broker epoch since which the directory is known to have kept all writes of earlier processes.

@@ -9,3 +9,4 @@ pub mod tier_crafted_segments;
 pub mod tier_events;
 pub mod tier_metadata_durability;
 pub mod tier_steps;
+pub mod unclean_election;

@@ -57,7 +57,7 @@ impl Fixture {
     }
 
     /// Returns the indexes in `cluster.brokers` of the leader and the follower of a topic with two replicas.
-    fn leader_and_follower(&self) -> (usize, usize) {
+    pub fn leader_and_follower(&self) -> (usize, usize) {
         let leader = checks::leader_of(&self.cluster, &self.tp);
         let replicas = checks::assigned(&self.cluster, &self.tp);
         let is_replica = |index: usize| replicas.iter().any(|node| node.id == self.cluster.brokers[index].id);
@@ -137,8 +137,20 @@ impl Fixture {
         checks::list_offsets(&self.cluster, std::slice::from_ref(tp), timestamp)[tp]
     }
 
+    /// Returns the first batch of a new idempotent producer.
+    pub fn idempotent_batch(&self) -> Bytes {
+        self.cluster.with_client("again", async move |kafka| {
+            let (id, epoch) = kafka.producer_id().await.expect("request should succeed");
+            let id = ProducerId::new(id);
+            let epoch = ProducerEpoch::new(epoch);
+            let builder =
+                BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
+            producer::encode(builder, &[Bytes::from_static(b"again:0 value")])
+        })
+    }
+
     /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
-    fn send(&self, records: &Bytes) -> i64 {
+    pub fn send(&self, records: &Bytes) -> i64 {
         let records = records.clone();
         self.cluster.with_client("again", async move |kafka| kafka.send("cold", &records).await)
     }
@@ -422,14 +434,7 @@ fn follower_retries_denied_access_to_tiered_storage() {
 #[test]
 fn retry_of_tiered_batch_to_new_leader_is_deduplicated() {
     let mut fixture = Fixture::with_spare_broker(1);
-    let records = fixture.cluster.with_client("again", async move |kafka| {
-        let (id, epoch) = kafka.producer_id().await.expect("request should succeed");
-        let id = ProducerId::new(id);
-        let epoch = ProducerEpoch::new(epoch);
-        let builder =
-            BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
-        producer::encode(builder, &[Bytes::from_static(b"again:0 value")])
-    });
+    let records = fixture.idempotent_batch();
     let retained = fixture.send(&records);
     let (leader, follower) = fixture.leader_and_follower();
     fixture.cluster.crash_broker(follower, Crash::Kill);

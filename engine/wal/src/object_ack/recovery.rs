@@ -379,6 +379,10 @@ impl EpochOpener<'_> {
         if at > log.log_end_offset() || prefix == TieredPrefix::Diverges {
             at = self.reset_log(at).await?;
             is_state_in_doubt = false;
+        } else if log.is_backfilling() && at < log.local_log_start_offset() {
+            // An unclean election has discarded the checkpoint at which this log started, and its producer state.
+            at = self.reset_log(floor).await?;
+            is_state_in_doubt = false;
         }
         // Deleted records stay deleted, whichever leader deleted them.
         let deleted = if prefix == TieredPrefix::Deleted { first } else { Offset::ZERO };
@@ -518,7 +522,10 @@ impl EpochOpener<'_> {
     /// Discards the records at and above `at`.
     async fn truncate_to(&self, at: Offset) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
-        if at < log.log_end_offset() {
+        if let Some(reset) = log.reset_below_local_start(at) {
+            let reset = self.partition.with_tiered_producers(reset, || self.is_still_opening()).await;
+            self.truncate(Truncation::Reset(Box::new(reset.ok_or(WalRecoveryError::NotLeader)?))).await?;
+        } else if at < log.log_end_offset() {
             self.truncate(Truncation::To(at)).await?;
         }
         if log.log_end_offset() < at {
@@ -535,19 +542,17 @@ impl EpochOpener<'_> {
     async fn reset_log(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
         let had_records = self.partition.log().bytes() > 0;
         let start = self.partition.log().log_start_offset().max(self.record.log_start);
-        let mut initial_state = self.tiered_initial_state(start, at).await?;
-        if let Some(reset) = &mut initial_state {
+        let at = if let Some(reset) = self.tiered_initial_state(start, at).await? {
             // An unclean election may have discarded the end of that segment.
             let latest = reset.epochs.latest().map(|latest| latest.epoch);
-            let common = divergence_offset(&self.record.wal_epochs, latest, reset.at).max(at);
-            if common < reset.at {
-                reset.epochs.truncate_from_end(common);
-                reset.at = common;
-                reset.producers = None;
-            }
-        }
-        let at = initial_state.as_ref().map_or(at, |reset| reset.at);
-        self.truncate(initial_state.map_or(Truncation::FullyAndStartAt(at), Truncation::Reset)).await?;
+            let common = divergence_offset(&self.record.wal_epochs, latest, reset.at).max(at).min(reset.at);
+            self.truncate(Truncation::Reset(reset)).await?;
+            self.truncate_to(common).await?;
+            common
+        } else {
+            self.truncate(Truncation::FullyAndStartAt(at)).await?;
+            at
+        };
         // A log that was empty before has had its chance to start from a checkpoint.
         if had_records { self.skip_to_checkpoint(at).await } else { Ok(at) }
     }

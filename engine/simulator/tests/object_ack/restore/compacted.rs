@@ -21,6 +21,7 @@ use crate::checkers::checks;
 use crate::checkers::history::{is_tombstone, record_key, record_text};
 use crate::harness::client::IsolationLevel;
 use crate::harness::cluster::ClusterSpec;
+use crate::harness::open_transaction::OpenTransaction;
 use crate::harness::txn_client::TxnClient;
 use crate::harness::{MINUTE, SECOND};
 use crate::workloads::producer;
@@ -177,6 +178,25 @@ fn compacted_topic_is_restored_at_the_same_offsets_after_repeated_losses() {
         table.restore();
         table.assert_restored(&table.expected);
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn transaction_whose_marker_is_only_in_a_corrupt_backup_is_aborted() {
+    let mut table = Table::new(&[], &[]);
+    table.write("put", 0..2, 0);
+    let transaction = OpenTransaction::begin(&table.fixture.cluster, partition(TOPIC), "t:1 put=k0 late");
+    table.write("put", 1..2, 0);
+    table.wait_for_backup();
+    let earlier = table.parts();
+    transaction.end(&table.fixture.cluster, TxnResult::Commit);
+    table.wait_for_backup();
+    table.fixture.lose_everything();
+    let corrupt = table.parts().into_iter().find(|key| !earlier.contains(key)).unwrap();
+    let bucket = table.bucket().clone();
+    table.fixture.run(|_| async move { bucket.overwrite(&corrupt, vec![0; 200].into()) });
+    table.fixture.restore_and_start();
+    table.assert_restored(&table.expected);
 }
 
 #[test]

@@ -214,13 +214,15 @@ impl BackfillTask {
         let tiered = match self.partition.remote_log().aux_state(log.log_start_offset(), untiered) {
             RemoteAuxState::Pending => return Ok(false),
             RemoteAuxState::NotTiered => None,
-            RemoteAuxState::Ready(mut state) => {
-                // An unclean election may have discarded the end of that segment.
-                state.producers.take_if(|_| state.at != untiered);
-                Some(state)
+            RemoteAuxState::Ready(state) if state.at == untiered => Some(*state),
+            // An unclean election has discarded the end of that segment.
+            RemoteAuxState::Ready(state) => {
+                let state = LogReset { at: untiered, ..*state };
+                let state = self.partition.with_tiered_producers(state, || self.check_leader().is_ok()).await;
+                Some(state.ok_or(WalRecoveryError::NotLeader)?)
             }
         };
-        Ok(log.try_finish_backfill(tiered.as_deref()).await?)
+        Ok(log.try_finish_backfill(tiered.as_ref()).await?)
     }
 
     /// Restores the newest of the `missing` records, as far as they belong to one WAL epoch.

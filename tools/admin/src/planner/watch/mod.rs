@@ -92,7 +92,7 @@ pub enum Immovable {
     UncleanElection,
     /// The cluster has recently rejected a move of the partition.
     Rejected,
-    /// The cluster rejects changes to the throttle of its topic.
+    /// The move could not be throttled, because this user may not alter the config of the partition's topic.
     Unthrottled,
 }
 

@@ -171,7 +171,7 @@ impl Shift {
         let can_leave = |&&it: &&usize| layout.role(it) == Role::Target && can_move(layout, partition, it, self.to);
         let &leaving = old.iter().filter(can_leave).max_by_key(|&&it| step.surplus(it, layout.class(partition)))?;
         let new = led_by(layout.replacing(partition, leaving, self.to), self.to);
-        (step.has_room(self.to, partition) && step.compare_deficit(partition, &new).is_le()).then_some(new)
+        (step.has_space(self.to, partition) && step.compare_deficit(partition, &new).is_le()).then_some(new)
     }
 }
 
@@ -202,7 +202,7 @@ pub(super) fn remove_link(step: &mut Step<'_>) -> Option<Decision> {
         let moves = partitions.iter().map(|&at| {
             let old = layout.replicas(at);
             let replaced = |to: usize| Vec::from_iter(old.iter().map(|&it| if it == from { to } else { it }));
-            let usable = stronger.clone().filter(|&&to| can_move(layout, at, from, to) && step.has_room(to, at));
+            let usable = stronger.clone().filter(|&&to| can_move(layout, at, from, to) && step.has_space(to, at));
             let usable = usable.filter(|&&to| step.leader(at, &replaced(to)) == step.leader(at, old));
             let &to = usable.max_by_key(|&&to| layout.link(leader, to))?;
             Some((at, replaced(to)))

@@ -33,7 +33,7 @@ impl LogDir {
     }
 
     /// Returns the bytes that moves may add.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn spare_bytes(&self) -> u64 {
         match self.total_bytes {
             0 => u64::MAX,
             total => self.free_bytes.saturating_sub(total / 100 * RESERVED_FREE_PERCENT),
@@ -43,12 +43,12 @@ impl LogDir {
 
 /// Returns the bytes that a step may add to a broker, which may put them into any of its directories.
 ///
-/// A directory may fall below the reserve if another one has room for the bytes, because relief then moves them there.
+/// A directory may fall below the reserve if another one has space for the bytes, because relief then moves them there.
 /// It keeps at least half of its free space.
-fn broker_room(log_dirs: &[LogDir], broker: i32) -> u64 {
+fn broker_spare_bytes(log_dirs: &[LogDir], broker: i32) -> u64 {
     let usable = log_dirs.iter().filter(|dir| dir.broker == broker && !dir.is_cordoned);
-    let largest = usable.clone().map(LogDir::room).max().unwrap_or(0);
-    usable.map(|dir| dir.room().max(dir.free_bytes / 2)).fold(largest, u64::min)
+    let largest = usable.clone().map(LogDir::spare_bytes).max().unwrap_or(0);
+    usable.map(|dir| dir.spare_bytes().max(dir.free_bytes / 2)).fold(largest, u64::min)
 }
 
 pub(super) struct Step<'a> {
@@ -57,8 +57,8 @@ pub(super) struct Step<'a> {
     pub observed: &'a Observation,
     /// The sizes of the replicas in filling directories, which eviction has not been able to reduce.
     unevictable_bytes: BTreeMap<usize, u64>,
-    /// For each broker, the room that the reassignments in progress leave.
-    room: Vec<u64>,
+    /// For each broker, the space that the reassignments in progress leave.
+    spare_bytes: Vec<u64>,
     received: Vec<u64>,
     received_max: u64,
     partition_count: usize,
@@ -83,7 +83,11 @@ impl<'a> Step<'a> {
         }
         let mut step = Self {
             unevictable_bytes,
-            room: cluster.brokers.iter().map(|broker| broker_room(&observed.log_dirs, broker.id)).collect(),
+            spare_bytes: cluster
+                .brokers
+                .iter()
+                .map(|broker| broker_spare_bytes(&observed.log_dirs, broker.id))
+                .collect(),
             received: vec![0; cluster.brokers.len()],
             levels: (0..cluster.brokers.len()).map(|broker| Class::ALL.map(|class| level(broker, class))).collect(),
             partition_count: 0,
@@ -94,7 +98,7 @@ impl<'a> Step<'a> {
         for (&partition, adding) in &observed.reassigning {
             for &id in adding {
                 let broker = step.position(id);
-                step.room[broker] = step.room[broker].saturating_sub(step.copied_bytes(partition));
+                step.spare_bytes[broker] = step.spare_bytes[broker].saturating_sub(step.copied_bytes(partition));
             }
         }
         step
@@ -126,9 +130,9 @@ impl<'a> Step<'a> {
     }
 
     /// Returns whether the broker may receive the partition in this step.
-    pub(super) fn has_room(&self, broker: usize, partition: usize) -> bool {
+    pub(super) fn has_space(&self, broker: usize, partition: usize) -> bool {
         let received = self.received[broker];
-        received < self.received_max && received + self.copied_bytes(partition) < self.room[broker]
+        received < self.received_max && received + self.copied_bytes(partition) < self.spare_bytes[broker]
     }
 
     /// Returns the replica that the controller prefers: the first of those in the best rack.
@@ -165,11 +169,11 @@ impl<'a> Step<'a> {
         self.partition_count >= PARTITIONS_MAX
     }
 
-    /// Adds a move, unless the step is full or a new replica has no room. Returns whether it was added.
+    /// Adds a move, unless the step is full or a new replica has no space. Returns whether it was added.
     pub(super) fn add(&mut self, partition: usize, replicas: Vec<usize>) -> bool {
         let mut added = replicas.clone();
         added.retain(|broker| !self.layout.replicas(partition).contains(broker));
-        if self.is_full() || !added.iter().all(|&broker| self.has_room(broker, partition)) {
+        if self.is_full() || !added.iter().all(|&broker| self.has_space(broker, partition)) {
             return false;
         }
         for broker in added {

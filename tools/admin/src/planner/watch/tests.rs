@@ -348,7 +348,7 @@ fn one_full_disk_does_not_close_a_broker_and_is_not_filled_up() {
     let mut model = Model::new("abcabc", 120);
     model.stop(0);
     model.fill_disk(3, 11);
-    model.assert_waits("has room");
+    model.assert_waits("has enough free space");
     let mut observed = model.observed.clone();
     let total_bytes = model.disk_bytes;
     observed.log_dirs.push(LogDir { broker: 3, total_bytes, free_bytes: total_bytes, ..LogDir::default() });
@@ -450,7 +450,7 @@ fn reassignment_is_awaited_unless_it_adds_a_dead_broker() {
 }
 
 #[test]
-fn filling_disk_is_relieved_only_if_another_has_room() {
+fn filling_disk_is_relieved_only_if_another_has_space() {
     let mut model = Model::new("abcabc", 120);
     model.fill_disk(0, 11);
     model.assert_waits("nothing needs to move");

@@ -59,8 +59,8 @@ pub(super) fn restore(
         }
         Some(Immovable::Rejected) => "the cluster has rejected its move, which will be tried again",
         Some(Immovable::Unthrottled) => "its move cannot be throttled. Allow this user AlterConfigs on the topic",
-        None if !observed.unresponsive.is_empty() => "no suitable broker responds and has room for it",
-        None => "no active broker in a suitable zone has room for it. Add a broker",
+        None if !observed.unresponsive.is_empty() => "no suitable broker responds and has enough free space",
+        None => "no active broker in a suitable zone has enough free space. Add a broker",
     };
     let name = format!("{}-{}", partitions[first].topic, partitions[first].index);
     obstacles.push(format!("the replicas of {owners} cannot be restored, such as {name}: {obstacle}"));
@@ -84,8 +84,8 @@ pub(super) fn relieve(step: &mut Step<'_>, observed: &Observation, obstacles: &m
         replicas.sort_by_key(|&(_, bytes)| bytes.abs_diff(needed));
 
         let siblings = log_dirs.iter().filter(|other| other.broker == dir.broker && !other.is_cordoned);
-        if let Some(sibling) = siblings.max_by_key(|other| other.room())
-            && let Some(&(partition, _)) = replicas.iter().find(|&&(_, bytes)| bytes < sibling.room())
+        if let Some(sibling) = siblings.max_by_key(|other| other.spare_bytes())
+            && let Some(&(partition, _)) = replicas.iter().find(|&&(_, bytes)| bytes < sibling.spare_bytes())
         {
             let action = Action::ChangeLogDir { partition, broker: dir.broker, path: sibling.path.clone() };
             return Some(Decision { action, reason });
@@ -109,13 +109,13 @@ pub(super) fn relieve(step: &mut Step<'_>, observed: &Observation, obstacles: &m
     }
     let LogDir { path, broker, .. } = filling.first()?;
     obstacles.push(format!(
-        "{path} on broker {broker} is filling, and none of its replicas can move to a broker with room in a suitable \
+        "{path} on broker {broker} is filling, and none of its replicas can move to a broker with space in a suitable \
          zone. Add a broker or a disk"
     ));
     None
 }
 
-/// Returns `replicas` with the best allowed target in place of `from`, or `None` if no such target has room.
+/// Returns `replicas` with the best allowed target in place of `from`, or `None` if no such target has space.
 ///
 /// Brokers with too few replicas or leaderships come first, and then those that add no link. One that the cluster has
 /// rejected comes last. If `from` leads, any replica may succeed it.
@@ -131,7 +131,7 @@ fn replace(
     let mean_leaders = layout.mean(class, |share| share.leaders);
     let mut candidates = Vec::new();
     for &to in layout.targets.iter().filter(|&&to| !replicas.contains(&to)) {
-        if !is_allowed(to) || !step.has_room(to, partition) {
+        if !is_allowed(to) || !step.has_space(to, partition) {
             continue;
         }
         let new: Vec<usize> = replicas.iter().map(|&broker| if broker == from { to } else { broker }).collect();

@@ -78,7 +78,8 @@ pub(super) fn run(args: &WatchArgs, plan: &PlanArgs) -> Result<(), CliError> {
         started: BTreeSet::new(),
         rejected: BTreeMap::new(),
         rejected_targets: BTreeMap::new(),
-        unalterable_topics: None,
+        unalterable_topics: BTreeSet::new(),
+        has_throttle_failed: false,
         states: BTreeMap::new(),
         last_report: String::new(),
         epoch: Instant::now(),
@@ -109,8 +110,10 @@ struct Watch<'a> {
     rejected: BTreeMap<TopicPartition, Instant>,
     /// When moves that would have added these brokers were rejected.
     rejected_targets: BTreeMap<i32, Instant>,
-    /// The topics whose throttles cannot be changed. After a failed change, each check renews them until none is left.
-    unalterable_topics: Option<BTreeSet<String>>,
+    /// The topics whose throttles cannot be changed. Each check renews them until none is left.
+    unalterable_topics: BTreeSet<String>,
+    /// Whether a change of the throttles has failed, so that the next check must look for such topics.
+    has_throttle_failed: bool,
     /// The states of the brokers in the latest snapshot.
     states: BTreeMap<i32, BrokerState>,
     last_report: String,
@@ -184,14 +187,14 @@ impl Watch<'_> {
         self.rejected_targets.retain(|_, at| at.elapsed() < TARGET_BACKOFF);
         observed.rejected_targets.extend(self.rejected_targets.keys());
         self.rejected.retain(|_, at| at.elapsed() < REJECTION_BACKOFF);
-        if self.unalterable_topics.is_some() {
-            let topics = throttle::unalterable_topics(&mut self.session, &snapshot)?;
-            self.unalterable_topics = (!topics.is_empty()).then_some(topics);
+        if self.has_throttle_failed || !self.unalterable_topics.is_empty() {
+            self.unalterable_topics = throttle::unalterable_topics(&mut self.session, &snapshot)?;
+            self.has_throttle_failed = false;
         }
         for (at, partition) in snapshot.cluster.partitions.iter().enumerate() {
             if self.rejected.contains_key(&snapshot.key(at)) {
                 observed.immovable.entry(at).or_insert(Immovable::Rejected);
-            } else if self.unalterable_topics.as_ref().is_some_and(|topics| topics.contains(&partition.topic)) {
+            } else if self.unalterable_topics.contains(&partition.topic) {
                 observed.immovable.entry(at).or_insert(Immovable::Unthrottled);
             }
         }
@@ -262,9 +265,8 @@ impl Watch<'_> {
             (brokers, self.throughput.latest(&partition.topic, partition.index))
         });
         let rate = throttle::allowance(moving).map(|allowance| allowance.saturating_add(self.throttle));
-        let unalterable = self.unalterable_topics.clone().unwrap_or_default();
-        throttle::set_replicas(&mut self.session, snapshot, &transfers, &unalterable)
-            .inspect_err(|_| self.unalterable_topics = Some(unalterable))?;
+        throttle::set_replicas(&mut self.session, snapshot, &transfers, &self.unalterable_topics)
+            .inspect_err(|_| self.has_throttle_failed = true)?;
         // A move between log directories that no loop has set a rate for is an operator's.
         let is_own = !transfers.is_empty() || *action != Action::Wait;
         throttle::set_rate(&mut self.session, rate, is_own)
