@@ -47,7 +47,9 @@ use crate::tests::failover::failover_matrix;
 /// streams. In seed 3471683279, the partitions of a lagging follower cross a gap in the WAL at different times. In
 /// seed 1021651695, they start to catch up at three different times, the last ones after a truncation. In
 /// seed 1021651893, a partition is taken over after a reassignment has lowered its replication factor. In
-/// seed 1067195731, a new leader scans three streams twice, because its logs are far behind.
+/// seed 1067195731, a new leader scans three streams twice, because its logs are far behind. In seed 3469588311, a new
+/// replica fetches from a backfilling leader that does not know it yet. In seed 3469588508, a consumer that fetches
+/// every four seconds has fallen behind into tiered storage.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -73,6 +75,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_283_048_350,
     1_283_048_603,
     3_164_109_854,
+    3_469_588_311,
+    3_469_588_508,
     3_471_683_279,
 ];
 

@@ -270,7 +270,8 @@ pub async fn run_together(consumers: Vec<Rc<Consumer>>, pause: Duration) {
         for request in Vec::from_iter(by_broker.into_iter().map(fetch)) {
             is_metadata_stale |= !request.await;
         }
-        sleep(pause).await;
+        // After the last fault, the progress check must measure the brokers and not these pauses.
+        sleep(if consumers[0].history.should_stop.get() { pause.min(Duration::from_secs(1)) } else { pause }).await;
     }
 }
 

@@ -392,7 +392,20 @@ pub fn unclean_leader_recovers_the_records_behind_fill_objects() {
 /// A leader that is still restoring its older records from the remote WAL must not let a replica start after them.
 #[test]
 pub fn move_waits_for_the_backfill_of_its_leader() {
+    move_during_backfill(Duration::ZERO, &[]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn move_waits_for_the_backfill_of_a_leader_that_has_not_learned_of_it() {
+    // With tiered storage, the replica would wait for segment metadata instead of skipping the records.
+    move_during_backfill(Duration::from_millis(200), &[("remote.log.storage.system.enable", "false")]);
+}
+
+/// The leader receives the metadata `delay` later than the new replica.
+fn move_during_backfill(delay: Duration, broker_configs: Configs) {
     let configs = [("remote.wal.object.move.after.ms", "2000"), ("remote.wal.retention.ms", "2000")];
+    let configs = [&configs, broker_configs].concat();
     let topic_configs = [ACK_MODES[1], ("internal.segment.bytes", "50000")];
     let mut fixture = Fixture::new(12, 1, &[&[1]], &topic_configs, &configs);
     fixture.write(600);
@@ -404,6 +417,8 @@ pub fn move_waits_for_the_backfill_of_its_leader() {
     fixture.bucket.change_faults(|faults| faults.extra_latency = 3 * SECOND / 2);
     let leader = checks::leader_of(&fixture, &fixture.partitions[0]);
     let [kept, added] = [leader, 3 - leader].map(|number| fixture.brokers[number].id);
+    let latency = delay + Duration::from_micros(100)..delay + Duration::from_micros(500);
+    fixture.world.network().delay(&fixture.controllers[0].machine, &fixture.brokers[leader].machine, latency);
     fixture.reassign(&fixture.partitions[0], &[added, kept]);
     fixture.world.run_for(2 * SECOND);
     assert!(fixture.tier.offset(EARLIEST_LOCAL) > 100, "the backfill should outlast the new replica's first fetch");

@@ -64,9 +64,12 @@ impl Leader {
             return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
         }
         let is_new = self.wal.fills.contains(params.broker);
-        // A replica that was elected and failed during its recovery is no longer new, but may have as few records.
-        let is_below_local_log =
-            || self.state.progress(params.broker).is_some() && fetch.fetch_offset < log.first_segment_base_offset();
+        // A replica may have as few records without being new here: it was elected and failed during its recovery, or
+        // it has learned of its reassignment before this leader.
+        let is_below_local_log = || {
+            fetch.fetch_offset < log.first_segment_base_offset()
+                && !context.metadata.is_read_replica(params.broker, params.broker_epoch)
+        };
         if log.needs_backfill() && (is_new || is_below_local_log()) {
             // The replica would start at the local log start offset, and lose the earlier records if it were elected.
             return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
