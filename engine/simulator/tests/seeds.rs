@@ -49,7 +49,8 @@ use crate::tests::failover::failover_matrix;
 /// seed 1021651893, a partition is taken over after a reassignment has lowered its replication factor. In
 /// seed 1067195731, a new leader scans three streams twice, because its logs are far behind. In seed 3469588311, a new
 /// replica fetches from a backfilling leader that does not know it yet. In seed 3469588508, a consumer that fetches
-/// every four seconds has fallen behind into tiered storage.
+/// every four seconds has fallen behind into tiered storage. In seed 2747746286, a deposed leader publishes a short
+/// remote segment after its successor has published a longer one at the same offset.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -74,6 +75,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_067_195_731,
     1_283_048_350,
     1_283_048_603,
+    2_747_746_286,
     3_164_109_854,
     3_469_588_311,
     3_469_588_508,

@@ -30,8 +30,6 @@ use sakia_replica::lru::LruOrder;
 use tracing::{debug, warn};
 use usize_cast::FromUsize;
 
-use crate::segment_catalog::MAX_UUID;
-
 /// The directory has the same name as in Kafka.
 const DIR_NAME: &str = "remote-log-index-cache";
 
@@ -152,7 +150,7 @@ impl RemoteIndexCache {
 
     /// Removes all entries of a partition that this broker no longer hosts.
     pub fn remove_partition(self: &Rc<Self>, key: TopicIdPartition) {
-        self.remove_range((key, Uuid::ZERO)..=(key, MAX_UUID));
+        self.remove_range((key, Uuid::ZERO)..=(key, Uuid::from_bytes([0xff; 16])));
     }
 
     fn remove_range(self: &Rc<Self>, range: RangeInclusive<FileKey>) {

@@ -4,6 +4,8 @@
 //! - A segment is readable only after its copy has finished and before its deletion has started.
 //! - A segment is read only as far as it matches the log's leader epoch history. After an unclean election, the store
 //!   may have records that no replica has any more.
+//! - Segments can overlap, because the event of a deposed leader can arrive late. A segment never hides the records of
+//!   another.
 //! - Events are applied once, in offset order. An event for an unknown segment or with an invalid state transition
 //!   changes nothing, so replaying the topic gives the same catalog.
 
@@ -42,8 +44,8 @@ struct CatalogEntry {
 #[derive(Default)]
 pub struct SegmentCatalog {
     segments: BTreeMap<Uuid, CatalogEntry>,
-    /// The readable segments, ordered by base offset.
-    finished: BTreeSet<(Offset, Uuid)>,
+    /// The readable segments, ordered by base offset and then by end offset.
+    finished: BTreeSet<(Offset, Offset, Uuid)>,
     /// The highest end offset of a segment that was readable and has been deleted.
     deleted_end: Offset,
     next_offset: Offset,
@@ -51,9 +53,6 @@ pub struct SegmentCatalog {
     last_epoch: Option<LeaderEpoch>,
     is_complete: bool,
 }
-
-/// The largest UUID, for use as a range bound.
-pub(crate) const MAX_UUID: Uuid = Uuid::from_bytes([0xff; 16]);
 
 impl SegmentCatalog {
     /// The offset of the next event to apply from the metadata partition.
@@ -131,7 +130,7 @@ impl SegmentCatalog {
                     entry.remote =
                         Rc::new(RemoteSegment { metadata: segment, manifest_length: copied.manifest_length });
                 }
-                let position = (entry.remote.metadata.base, change.id);
+                let position = (entry.remote.metadata.base, entry.remote.metadata.next, change.id);
                 match change.state {
                     SegmentState::CopyFinished => drop(self.finished.insert(position)),
                     _ if self.finished.remove(&position) => {
@@ -149,7 +148,7 @@ impl SegmentCatalog {
 
     /// Iterates over the readable segments in base offset order.
     pub fn readable(&self) -> impl DoubleEndedIterator<Item = &Rc<RemoteSegment>> {
-        self.finished.iter().map(|(_, id)| &self.segments[id].remote)
+        self.finished.iter().map(|(_, _, id)| &self.segments[id].remote)
     }
 
     /// Returns the offset up to which readable segments cover `range` without a gap, starting at `range.start`.
@@ -168,14 +167,16 @@ impl SegmentCatalog {
     ///
     /// `None` means that a segment should exist but the catalog has no metadata for it.
     pub fn find(&self, offset: Offset, epochs: &EpochCache) -> Option<(Rc<RemoteSegment>, Offset)> {
-        let with_valid_end = |position: &(Offset, Uuid)| {
-            let remote = &self.segments[&position.1].remote;
+        let with_valid_end = |(_, _, id): &(Offset, Offset, Uuid)| {
+            let remote = &self.segments[id].remote;
             matching_end_offset(&remote.metadata, epochs).map(|end| (remote.clone(), end))
         };
-        let before = self.finished.range(..=(offset, MAX_UUID)).rev().find_map(with_valid_end);
-        let next = || self.finished.range((offset, MAX_UUID)..).find_map(with_valid_end);
+        let first_after = (offset.next(), Offset::ZERO, Uuid::ZERO);
+        let containing = self.finished.range(..first_after).rev().filter(|(_, next, _)| *next > offset);
+        let found = containing.filter_map(with_valid_end).find(|(_, end)| *end > offset);
+        let next = || self.finished.range(first_after..).find_map(with_valid_end);
         let is_over_deleted = |(next, _): &(Rc<RemoteSegment>, Offset)| next.metadata.base <= self.deleted_end;
-        before.filter(|(_, end)| *end > offset).or_else(|| next().filter(is_over_deleted))
+        found.or_else(|| next().filter(is_over_deleted))
     }
 
     /// Estimates the timestamp (ms) of the record at `offset`, as if the records of its segment had arrived evenly
@@ -418,6 +419,22 @@ mod tests {
         );
         assert_eq!(found(15, &[(0, 0), (7, 15)]), None);
         assert_eq!(found(5, &[(3, 12)]), Some((id(1), 10)), "offsets before the epoch cache are assumed to match");
+    }
+
+    #[test]
+    fn late_copy_of_a_deposed_leader_hides_no_records() {
+        let epochs = EpochCache::of(&[(0, 0)]);
+        let with_late = |number, base| {
+            let late = [added(number, base, 5, 0), updated(number, CopyFinished)];
+            catalog_of(&[[added(2, 0, 30, 0), updated(2, CopyFinished)], late].concat())
+        };
+        for number in [1, 3] {
+            assert_eq!(with_late(number, 0).copied_end(&epochs), Some(Offset::new(30)));
+            for base in [0, 2] {
+                let end = with_late(number, base).contiguous_end(Offset::ZERO..Offset::new(99), &epochs);
+                assert_eq!(end, Offset::new(30));
+            }
+        }
     }
 
     #[test]
