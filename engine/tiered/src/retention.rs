@@ -28,11 +28,16 @@ pub(crate) fn log_start_after_retention(
     log: LogExtent,
     now_ms: i64,
 ) -> Offset {
-    let mut remaining_bytes =
-        segments.iter().fold(log.uncopied_bytes, |sum, (remote, _)| sum + u64::from(remote.metadata.length));
+    // A segment that overlaps an earlier one is not counted, so that no record counts twice.
+    let mut sizes = Vec::with_capacity(segments.len());
+    let mut counted_end = Offset::ZERO;
+    for (remote, end) in segments {
+        sizes.push(if remote.metadata.base < counted_end { 0 } else { u64::from(remote.metadata.length) });
+        counted_end = counted_end.max(*end);
+    }
+    let mut remaining_bytes = log.uncopied_bytes + sizes.iter().sum::<u64>();
     let mut start = log.start;
-    for (segment, end) in segments.iter().map(|(remote, end)| (&remote.metadata, *end)) {
-        let bytes = u64::from(segment.length);
+    for ((segment, end), bytes) in segments.iter().map(|(remote, end)| (&remote.metadata, *end)).zip(sizes) {
         let below_start = end <= log.start;
         let too_old = limits.is_expired(segment.max_timestamp_ms, now_ms);
         let too_large = limits.bytes.is_some_and(|max_bytes| remaining_bytes - bytes >= max_bytes);
@@ -56,7 +61,9 @@ mod tests {
 
     /// Applies retention to three segments of 100 bytes and ten records each, whose timestamps are one second apart.
     fn start(bytes: Option<u64>, age_ms: Option<u64>, log_start: i64, now_ms: i64) -> i64 {
-        let segments: Vec<(Rc<RemoteSegment>, Offset)> = (0..3)
+        // A deposed leader has copied the last segment too.
+        let segments: Vec<(Rc<RemoteSegment>, Offset)> = [0, 1, 2, 2]
+            .into_iter()
             .map(|number| {
                 let segment = RemoteSegmentMetadata {
                     id: Uuid::ZERO,
