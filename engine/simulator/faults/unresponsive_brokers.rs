@@ -72,13 +72,18 @@ impl Scenario {
 
 impl Simulation {
     /// Injects `fault` into the leader of partition `index` of [`TOPIC`], and checks that writes resume in time.
-    pub fn inject_lasting(&mut self, index: usize, fault: LastingFault) {
+    pub fn inject_lasting(&mut self, scenario: &Scenario, index: usize, fault: LastingFault) {
         self.cluster.heal();
         let partitions = partitions();
         checks::wait_full_isr(&self.cluster, &partitions);
         let victim = checks::leader_of(&self.cluster, &partitions[index]);
         fault.inject(&self.cluster, victim);
         self.cluster.world.run_for(FAILOVER_BOUND);
+        let object_ack = ("remote.wal.ack", "object".to_owned());
+        if scenario.topics.iter().any(|topic| topic.name == TOPIC && topic.configs.contains(&object_ack)) {
+            // The new leaders then recover from the WAL, with one request to the store after another.
+            self.cluster.world.run_for(10 * scenario.spec.wal_store.put.base);
+        }
         assert_writable(&self.cluster, &self.history, victim, "during");
     }
 }

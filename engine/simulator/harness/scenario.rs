@@ -368,7 +368,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             }
             Step::ChangeQuorum(change) => run.change_quorum(*change),
             Step::SetNameService(service) => run.cluster.set_name_service(*service),
-            Step::InjectLasting(number, fault) => run.inject_lasting(*number, *fault),
+            Step::InjectLasting(number, fault) => run.inject_lasting(scenario, *number, *fault),
             Step::EndLeader(tp, exit) => run.end_leader(tp, *exit),
             Step::ChangeVolume(number, change) => run.change_volume(*number, *change),
             Step::WriteOddTimestamps(topic) => odd_timestamps::start(&run, topic),
