@@ -33,7 +33,7 @@ pub enum ContinuationError {
     Overlap { base: Offset, end: Offset },
     #[error("the source has no offsets from {from} to {to}, which is more than {GAP_OFFSETS_MAX}")]
     GapTooLarge { from: Offset, to: Offset },
-    #[error("cannot read the source's batch at offset {offset}, which must have format v2: {cause}")]
+    #[error("cannot read the source's batch at offset {offset}: {cause}")]
     Unreadable { offset: Offset, cause: ScanEnd },
 }
 
@@ -195,7 +195,8 @@ pub enum Comparison {
 
 /// Compares the last batch of a copy with the batch that its source returns for the same offset.
 ///
-/// Compaction keeps the offset range and the producer of a batch that has records, but changes its checksum.
+/// Compaction keeps the offset range and the producer of a batch that has records, but changes its checksum. A
+/// batch without a leader epoch was converted from an old format, in which compaction also moves the first offset.
 pub fn compare_last_batch(copy: &BatchHeader, source: &BatchHeader) -> Comparison {
     let is_unmodified = |batch: &BatchHeader| {
         i64::from(batch.record_count) == batch.last_offset_delta.get() + 1 && batch.delete_horizon_ms().is_none()
@@ -211,7 +212,13 @@ pub fn compare_last_batch(copy: &BatchHeader, source: &BatchHeader) -> Compariso
     }
     let is_same = (source.base_offset, source.producer) == (copy.base_offset, copy.producer)
         && (source.crc == copy.crc || !is_unmodified(source) || !is_unmodified(copy));
-    if is_same { Comparison::Same } else { Comparison::Different }
+    if is_same {
+        Comparison::Same
+    } else if source.leader_epoch.is_none() && source.base_offset >= copy.base_offset {
+        Comparison::Inconclusive
+    } else {
+        Comparison::Different
+    }
 }
 
 #[cfg(test)]
@@ -318,6 +325,7 @@ mod tests {
             (BatchHeader { record_count: 1, crc: 0, ..copy }, Comparison::Same),
             (header(batch(13, 3, b"a")), Comparison::Inconclusive),
             (header(filler(0, 20)), Comparison::Inconclusive),
+            (BatchHeader { leader_epoch: None, ..header(batch(11, 2, b"a")) }, Comparison::Inconclusive),
             (header(batch(10, 3, b"b")), Comparison::Different),
             (header(batch(11, 2, b"a")), Comparison::Different),
             (header(batch(12, 3, b"a")), Comparison::Different),

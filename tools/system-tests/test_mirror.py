@@ -209,7 +209,10 @@ def test_topics_of_apache_kafka_stay_equal_while_mirrors_and_leaders_are_killed(
         kafka.wait_until_ready()
         cluster.wait_for_isr(topics)
     delete_records(source, "trimmed", 333)
-    with pytest.raises(CommandError, match="nothing was promoted"):
+    with pytest.raises(CommandError, match=r"loses records \[retention.ms\]"):
+        promote(cluster, source, "--all")
+    cluster.admin("config", "alter", "--cluster", "log.retention.ms=-1", "--yes")
+    with pytest.raises(CommandError, match="still receiving records"):
         promote(cluster, source, "--all", "--timeout", 1)
     load.stop()
     unfinished = open_transaction(source, "transactional")
@@ -239,7 +242,7 @@ def test_topics_of_apache_kafka_stay_equal_while_mirrors_and_leaders_are_killed(
         else:
             assert copied == original, name
     assert watermarks(cluster.bootstrap, "trimmed") == watermarks(source, "trimmed")
-    assert overrides(cluster, "ordinary")["retention.ms"] == "-1"
+    assert overrides(cluster, "ordinary") == {"min.insync.replicas": "2", "min.compaction.lag.ms": "86400000"}
     assert sorted(consumed + consume(cluster.bootstrap, len(values) - len(consumed))) == values
 
 
@@ -519,7 +522,10 @@ def test_recreated_source_stops_its_topic_and_overwrites_nothing(sandbox, cluste
     produce(source, "bystander", range(5))
     wait_until_copied(cluster, source, ["bystander"])
     assert read_records(cluster.bootstrap, "recreated") == before
-    assert cluster.metric("sakia_mirror_stalled_partitions") >= 1
+    with pytest.raises(CommandError, match="not being copied: recreated"):
+        cluster.admin("mirror", "status", "recreated")
+    with pytest.raises(CommandError, match="stalled_mirrors"):
+        cluster.admin("cluster", "health")
 
 
 @pytest.mark.full

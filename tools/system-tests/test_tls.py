@@ -151,7 +151,10 @@ def test_stores_from_openssl_and_keytool_are_read(sandbox):
     keytool(path, "-genkeypair", "-dname", "CN=localhost", "-keyalg", "DSA")
     assert "the private key is not supported" in check()
 
-    keytool(path, "-genkeypair", "-dname", "CN=localhost", "-keyalg", "RSA", "-keypass", PASSWORD, "-storetype", "JKS")
+    rsa = ["-genkeypair", "-dname", "CN=localhost", "-keyalg", "RSA", "-keypass", PASSWORD]
+    keytool(path, *rsa, "-storetype", "JKS")
+    assert "is valid" in check(**passwords, **{"ssl.truststore.location": path})
+    keytool(path, *rsa, "-storetype", "JCEKS")
     command = node.check_config({"ssl.keystore.location": path}).split("PKCS12 with: ")[1].splitlines()[0].split()
     subprocess.run([*command, "-srcstorepass", PASSWORD, "-deststorepass", PASSWORD], check=True, capture_output=True)
     path.with_suffix(".p12").replace(path)

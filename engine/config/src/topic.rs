@@ -186,8 +186,10 @@ impl TopicConfig {
     }
 
     /// Returns the retention limits of the whole log, which apply only if `cleanup.policy` contains `delete`.
+    ///
+    /// A mirrored topic has none, because its log start offset follows the source, whose defaults may differ.
     pub fn retention_limits(&self) -> RetentionLimits {
-        if self.cleanup_policy.has_delete() {
+        if self.cleanup_policy.has_delete() && self.mirror_state == MirrorState::None {
             RetentionLimits { bytes: self.retention_bytes, age: self.retention }
         } else {
             RetentionLimits { bytes: None, age: None }
@@ -519,5 +521,14 @@ mod tests {
             assert_eq!(described(ratio).as_deref(), Some(expected));
         }
         assert_eq!(["1.1", "-0.1", "NaN", "half"].map(described), [None, None, None, None]);
+    }
+
+    #[test]
+    fn retention_applies_only_after_the_promotion() {
+        let ages = [MirrorState::Mirroring, MirrorState::Promoting, MirrorState::None].map(|mirror_state| {
+            let config = TopicConfig { mirror_state, ..defaults() };
+            (config.retention_limits().age.is_some(), config.local_retention_limits().age.is_some())
+        });
+        assert_eq!(ages, [(false, false), (false, false), (true, true)]);
     }
 }

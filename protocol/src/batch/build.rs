@@ -33,6 +33,8 @@ pub struct BatchBuilder {
     base_timestamp_ms: i64,
     max_timestamp_ms: i64,
     record_count: u32,
+    /// The offset delta of the last record, or -1.
+    last_offset_delta: i32,
     records: Vec<u8>,
     record: Vec<u8>,
 }
@@ -45,6 +47,7 @@ impl BatchBuilder {
             base_timestamp_ms: NO_TIMESTAMP_MS,
             max_timestamp_ms: NO_TIMESTAMP_MS,
             record_count: 0,
+            last_offset_delta: -1,
             records: Vec::new(),
             record: Vec::new(),
         }
@@ -68,6 +71,13 @@ impl BatchBuilder {
 
     /// Appends a record with the next offset delta.
     pub fn push(&mut self, new: NewRecord<'_>) -> &mut Self {
+        self.push_at(self.last_offset_delta.checked_add(1).expect("record count must fit in an i32"), new)
+    }
+
+    /// Appends a record whose offset delta may leave a gap, as compaction does.
+    pub(super) fn push_at(&mut self, offset_delta: i32, new: NewRecord<'_>) -> &mut Self {
+        assert!(offset_delta > self.last_offset_delta, "offsets must ascend");
+        self.last_offset_delta = offset_delta;
         if self.record_count == 0 {
             self.base_timestamp_ms = new.timestamp_ms;
         }
@@ -76,7 +86,7 @@ impl BatchBuilder {
         record.clear();
         record.put_i8(0);
         put_varlong(record, new.timestamp_ms.wrapping_sub(self.base_timestamp_ms));
-        put_varint(record, i32::try_from(self.record_count).expect("record count must fit in an i32"));
+        put_varint(record, offset_delta);
         put_varint_bytes(record, new.key);
         put_varint_bytes(record, new.value);
         put_varint(record, i32::try_from(new.headers.len()).expect("header count must fit in an i32"));
@@ -112,7 +122,7 @@ impl BatchBuilder {
             leader_epoch: None,
             crc: 0,
             attributes: self.attributes,
-            last_offset_delta: OffsetDelta::new(i64::from(self.record_count) - 1),
+            last_offset_delta: OffsetDelta::new(i64::from(self.last_offset_delta)),
             base_timestamp_ms: self.base_timestamp_ms,
             max_timestamp_ms: self.max_timestamp_ms,
             producer: self.producer,

@@ -44,6 +44,16 @@ pub(super) const FAST_LEVEL: i32 = 9;
 /// The lowest level at which liblz4's frame encoder uses LZ4 HC.
 const HC_LEVEL_MIN: u32 = 2;
 
+/// Returns a copy of a frame with the checksum that its header should have.
+pub(super) fn with_valid_header_checksum(frame: &[u8]) -> Vec<u8> {
+    let mut frame = frame.to_vec();
+    let position = if frame.get(4).is_some_and(|flags| flags & CONTENT_SIZE != 0) { 14 } else { 6 };
+    if position < frame.len() {
+        frame[position] = XxHash32::oneshot(0, &frame[4..position]).to_le_bytes()[1];
+    }
+    frame
+}
+
 /// A decoder that decompresses exactly one LZ4 frame, one block at a time.
 pub(super) struct Lz4Frame<'a> {
     rest: &'a [u8],

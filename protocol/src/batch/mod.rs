@@ -21,6 +21,7 @@ mod cursor;
 mod error;
 mod gzip;
 mod header;
+mod legacy;
 mod lz4_frame;
 mod placed;
 mod record;
@@ -47,6 +48,7 @@ pub use header::{
     Attributes, BatchHeader, BatchProducer, CRC_START, HEADER_LEN, HeaderError, LENGTH_END, MAGIC, NO_TIMESTAMP_MS,
     TimestampType,
 };
+pub use legacy::{LegacyError, convert_legacy};
 pub use placed::{CheckedBatch, PlacedBatch, TimestampSource};
 pub use record::{Header, Headers, HeadersIter, Record, write_varlong};
 pub use record_parser::INLINE_BATCH_ELEMENTS_MAX;

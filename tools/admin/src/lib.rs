@@ -20,6 +20,7 @@
 pub mod advice;
 pub mod bill;
 pub mod chart;
+pub mod command;
 pub mod format;
 pub mod health;
 pub mod lag;

@@ -19,13 +19,11 @@ use sakia_protocol::messages::describe_log_dirs::{
 };
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, TopicReplicas};
 use sakia_protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
-use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
 use sakia_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
-use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
 use sakia_protocol::messages::unregister_broker::UnregisterBrokerRequest;
 
 use crate::{BrokerAddress, Client, ClientError, TopicPartition, check};
@@ -36,6 +34,7 @@ pub(crate) const BROKER_TIMEOUT_MS: i32 = 10_000;
 // Kafka's codes for the types of resources.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
+const RESOURCE_GROUP: i8 = 32;
 
 // Kafka's codes for the operations on a config.
 const OPERATION_SET: i8 = 0;
@@ -55,33 +54,17 @@ pub struct NewTopic {
 /// An offset for each topic name and partition index.
 pub type PartitionOffsets = BTreeMap<TopicPartition, i64>;
 
-/// What a group has committed for one partition.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CommittedOffset {
-    pub offset: i64,
-    /// The leader epoch of the last consumed record, or -1.
-    pub leader_epoch: i32,
-    pub metadata: String,
-}
+/// The number of topics or groups that one request names.
+pub(crate) const NAMES_PER_REQUEST: usize = 1_000;
 
-impl CommittedOffset {
-    fn new(offset: i64, leader_epoch: i32, metadata: Option<String>) -> Self {
-        Self { offset, leader_epoch, metadata: metadata.unwrap_or_default() }
-    }
-}
-
-pub type CommittedOffsets = BTreeMap<TopicPartition, CommittedOffset>;
-
-/// The number of topics whose configs one request describes.
-const TOPICS_PER_REQUEST: usize = 1_000;
-
-/// Kafka's code for the source of a value that is set on a topic.
+// Kafka's codes for the sources of the values that are set on a topic and on a group.
 const SOURCE_TOPIC: i8 = 1;
+const SOURCE_GROUP: i8 = 8;
 
 /// The names and values of configs, by topic name.
 pub type TopicConfigs = BTreeMap<String, BTreeMap<String, String>>;
 
-type TopicConfigResults = BTreeMap<String, Result<BTreeMap<String, String>, ClientError>>;
+type ConfigResults = BTreeMap<String, Result<BTreeMap<String, String>, ClientError>>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ElectionType {
@@ -165,6 +148,24 @@ impl Client {
     /// # Errors
     /// Fails if the request fails or the cluster rejects the topic, for example with `TOPIC_ALREADY_EXISTS`.
     pub fn create_topic(&mut self, topic: &NewTopic) -> Result<CreatableTopicResult, ClientError> {
+        self.send_create_topic(topic, false)
+    }
+
+    /// Returns the effective configs that a topic would have, without creating it.
+    ///
+    /// # Errors
+    /// Those of [`Self::create_topic`]. It also fails if the user may not describe the configs of the topic.
+    pub fn configs_of_new_topic(&mut self, topic: &NewTopic) -> Result<BTreeMap<String, String>, ClientError> {
+        let result = self.send_create_topic(topic, true)?;
+        check(result.topic_config_error_code, &format!("configs of topic {}", topic.name), None)?;
+        Ok(result.configs.into_iter().flatten().filter_map(|config| Some((config.name, config.value?))).collect())
+    }
+
+    fn send_create_topic(
+        &mut self,
+        topic: &NewTopic,
+        validate_only: bool,
+    ) -> Result<CreatableTopicResult, ClientError> {
         let config =
             |(name, value): &(String, String)| CreatableTopicConfig { name: name.clone(), value: Some(value.clone()) };
         let topics = vec![CreatableTopic {
@@ -174,7 +175,7 @@ impl Client {
             configs: topic.configs.iter().map(config).collect(),
             ..Default::default()
         }];
-        let request = CreateTopicsRequest { topics, timeout_ms: BROKER_TIMEOUT_MS, validate_only: false };
+        let request = CreateTopicsRequest { topics, timeout_ms: BROKER_TIMEOUT_MS, validate_only };
         let resource = format!("topic {}", topic.name);
         self.on_controller(|client| {
             let result = client.call(&request)?.topics.pop().ok_or_else(|| empty_response(&resource))?;
@@ -248,70 +249,6 @@ impl Client {
         }
     }
 
-    /// Returns the address of a consumer group's coordinator.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected. A cluster responds with `COORDINATOR_NOT_AVAILABLE` while it creates
-    /// its offsets topic.
-    pub fn find_coordinator(&mut self, group: &str) -> Result<BrokerAddress, ClientError> {
-        let found = self.call(&FindCoordinatorRequest::for_group(group))?.into_coordinator();
-        check(found.error_code, &format!("coordinator of group {group}"), found.error_message.as_deref())?;
-        BrokerAddress::advertised(found.node_id, &found.host, found.port)
-    }
-
-    /// Returns the committed offsets of a group. The connected broker must be the group's coordinator.
-    ///
-    /// # Errors
-    /// Fails if the request fails, or is rejected for the group or any partition, for example with `NOT_COORDINATOR`.
-    pub fn committed_offsets(&mut self, group: &str) -> Result<PartitionOffsets, ClientError> {
-        let committed = self.committed_offsets_with_metadata(group, false)?;
-        Ok(committed.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
-    }
-
-    /// Like [`Self::committed_offsets`], with everything that was committed.
-    ///
-    /// # Errors
-    /// Those of [`Self::committed_offsets`]. With `require_stable`, it also fails with `UNSTABLE_OFFSET_COMMIT` while
-    /// an unfinished transaction has offsets of the group (KIP-447).
-    pub fn committed_offsets_with_metadata(
-        &mut self,
-        group: &str,
-        require_stable: bool,
-    ) -> Result<CommittedOffsets, ClientError> {
-        // Versions below 8 take one group and later ones take a list. The encoder writes only the field that applies.
-        let query = OffsetFetchRequestGroup { group_id: group.to_owned(), ..Default::default() };
-        let request = OffsetFetchRequest {
-            group_id: group.to_owned(),
-            groups: vec![query],
-            require_stable,
-            ..Default::default()
-        };
-        let response = self.call_with_topic_names(&request)?;
-        let resource = format!("offsets of group {group}");
-        check(response.error_code, &resource, None)?;
-        let mut offsets = BTreeMap::new();
-        for topic in response.topics {
-            for row in topic.partitions {
-                check(row.error_code, &resource, None)?;
-                let committed = CommittedOffset::new(row.committed_offset, row.committed_leader_epoch, row.metadata);
-                offsets.insert((topic.name.clone(), row.partition_index), committed);
-            }
-        }
-        for group in response.groups {
-            check(group.error_code, &resource, None)?;
-            for topic in group.topics {
-                for row in topic.partitions {
-                    check(row.error_code, &resource, None)?;
-                    let committed =
-                        CommittedOffset::new(row.committed_offset, row.committed_leader_epoch, row.metadata);
-                    offsets.insert((topic.name.clone(), row.partition_index), committed);
-                }
-            }
-        }
-        offsets.retain(|_, committed| committed.offset >= 0);
-        Ok(offsets)
-    }
-
     /// Returns the values of those `keys` that the connected broker has. `node_id` must be the id of that broker.
     ///
     /// # Errors
@@ -371,27 +308,45 @@ impl Client {
         &mut self,
         topics: &[&str],
         keys: Option<&[&str]>,
-    ) -> Result<TopicConfigResults, ClientError> {
-        let resource = |topic: &&str| DescribeConfigsResource {
-            resource_type: RESOURCE_TOPIC,
-            resource_name: (*topic).to_owned(),
+    ) -> Result<ConfigResults, ClientError> {
+        self.configs_of_each(RESOURCE_TOPIC, topics, keys)
+    }
+
+    /// Returns the values that are set on each group (KIP-848).
+    ///
+    /// # Errors
+    /// Fails if a request fails. A rejected group has an error as its result.
+    pub fn configs_of_each_group(&mut self, groups: &[&str]) -> Result<ConfigResults, ClientError> {
+        self.configs_of_each(RESOURCE_GROUP, groups, None)
+    }
+
+    fn configs_of_each(
+        &mut self,
+        resource_type: i8,
+        names: &[&str],
+        keys: Option<&[&str]>,
+    ) -> Result<ConfigResults, ClientError> {
+        let (kind, own_source) =
+            if resource_type == RESOURCE_GROUP { ("group", SOURCE_GROUP) } else { ("topic", SOURCE_TOPIC) };
+        let resource = |name: &&str| DescribeConfigsResource {
+            resource_type,
+            resource_name: (*name).to_owned(),
             configuration_keys: keys.map(|keys| keys.iter().map(|key| (*key).to_owned()).collect()),
         };
-        let mut configs = TopicConfigResults::new();
-        for topics in topics.chunks(TOPICS_PER_REQUEST) {
+        let mut configs = ConfigResults::new();
+        for names in names.chunks(NAMES_PER_REQUEST) {
             let request =
-                DescribeConfigsRequest { resources: topics.iter().map(resource).collect(), ..Default::default() };
+                DescribeConfigsRequest { resources: names.iter().map(resource).collect(), ..Default::default() };
             for result in self.call(&request)?.results {
                 if result.error_code == ErrorCode::UnknownTopicOrPartition.code() {
                     continue;
                 }
                 let checked = check(
                     result.error_code,
-                    &format!("topic {}", result.resource_name),
+                    &format!("{kind} {}", result.resource_name),
                     result.error_message.as_deref(),
                 );
-                let selected =
-                    result.configs.into_iter().filter(|it| keys.is_some() || it.config_source == SOURCE_TOPIC);
+                let selected = result.configs.into_iter().filter(|it| keys.is_some() || it.config_source == own_source);
                 let values = selected.filter_map(|it| Some((it.name, it.value?)));
                 configs.insert(result.resource_name, checked.map(|()| values.collect()));
             }
@@ -399,13 +354,13 @@ impl Client {
         Ok(configs)
     }
 
-    /// Sets configs of a topic, and resets those whose value is `None`.
+    /// Sets the same configs on some topics, and resets those whose value is `None`.
     ///
     /// # Errors
-    /// Fails if the request fails or is rejected, for example with `INVALID_CONFIG`.
+    /// Fails if the request fails or is rejected, for example with `INVALID_CONFIG`. Other topics may have changed.
     pub fn alter_topic_configs(
         &mut self,
-        topic: &str,
+        topics: &[&str],
         changes: &BTreeMap<String, Option<String>>,
     ) -> Result<(), ClientError> {
         let configs = changes.iter().map(|(name, value)| AlterableConfig {
@@ -413,15 +368,17 @@ impl Client {
             config_operation: if value.is_some() { OPERATION_SET } else { OPERATION_DELETE },
             value: value.clone(),
         });
-        let resource = AlterConfigsResource {
+        let resource = |topic: &&str| AlterConfigsResource {
             resource_type: RESOURCE_TOPIC,
-            resource_name: topic.to_owned(),
-            configs: configs.collect(),
+            resource_name: (*topic).to_owned(),
+            configs: configs.clone().collect(),
         };
-        for result in
-            self.call(&IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false })?.responses
-        {
-            check(result.error_code, &format!("configs of topic {topic}"), result.error_message.as_deref())?;
+        for topics in topics.chunks(NAMES_PER_REQUEST) {
+            let resources = topics.iter().map(resource).collect();
+            for result in self.call(&IncrementalAlterConfigsRequest { resources, validate_only: false })?.responses {
+                let resource = format!("configs of topic {}", result.resource_name);
+                check(result.error_code, &resource, result.error_message.as_deref())?;
+            }
         }
         Ok(())
     }

@@ -46,15 +46,14 @@ pub mod transactions;
 
 pub use address::BrokerAddress;
 pub use admin::{
-    CommittedOffset, CommittedOffsets, ElectionResults, ElectionType, NewReassignment, NewTopic, OngoingReassignment,
-    PartitionOffsets, TopicConfigs,
+    ElectionResults, ElectionType, NewReassignment, NewTopic, OngoingReassignment, PartitionOffsets, TopicConfigs,
 };
 pub use cluster::{BrokerResults, ClusterClient, PartitionResponses, PartitionResults};
 pub use connection::Client;
 pub use connector::{Bootstrap, Connector};
 pub use consumer::{Consumer, ConsumerEnd};
 pub use error::{ClientError, check};
-pub use offsets::commit_request;
+pub use offsets::{CommittedOffset, CommittedOffsets, GroupResults, commit_request};
 pub use producer::{Producer, ProducerRecord, UnwrittenRecords, WrittenRecords};
 pub use routing::{Leader, TopicPartition, group_by_topic, partition_name, topic_names};
 pub use sakia_protocol::client::{GroupDescription, MemberDescription};

@@ -1,4 +1,7 @@
-//! Looks up the offsets of partitions, deletes records, describes groups and changes their committed offsets.
+//! Looks up the offsets of partitions, deletes records, describes groups, and reads and changes their offsets.
+
+use std::collections::BTreeMap;
+use std::{panic, thread};
 
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -6,6 +9,7 @@ use sakia_protocol::messages::consumer_group_describe::ConsumerGroupDescribeRequ
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 use sakia_protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use sakia_protocol::messages::describe_groups::DescribeGroupsRequest;
+use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest};
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_protocol::messages::offset_commit::{
@@ -14,12 +18,42 @@ use sakia_protocol::messages::offset_commit::{
 use sakia_protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
 };
+use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponseGroup};
 
-use crate::admin::{BROKER_TIMEOUT_MS, empty_response};
+use crate::admin::{BROKER_TIMEOUT_MS, NAMES_PER_REQUEST, empty_response};
 use crate::{
-    Client, ClientError, ClusterClient, CommittedOffsets, GroupDescription, Isolation, PartitionOffsets,
+    BrokerAddress, Client, ClientError, ClusterClient, GroupDescription, Isolation, PartitionOffsets,
     PartitionResponses, PartitionResults, TopicPartition, check, group_by_topic, partition_name,
 };
+
+/// The first versions that take several groups (KIP-699, KIP-709).
+const FIND_COORDINATOR_BATCH_VERSION: i16 = 4;
+const OFFSET_FETCH_BATCH_VERSION: i16 = 8;
+
+/// A commit has only one group and waits for replication, so a coordinator's groups are divided among connections.
+const GROUPS_PER_CONNECTION_MIN: usize = 16;
+const CONNECTIONS_PER_COORDINATOR_MAX: usize = 8;
+
+/// What a group has committed for one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CommittedOffset {
+    pub offset: i64,
+    /// The leader epoch of the last consumed record, or -1.
+    pub leader_epoch: i32,
+    pub metadata: String,
+}
+
+impl CommittedOffset {
+    /// Returns `None` if nothing is committed.
+    fn from_wire(offset: i64, leader_epoch: i32, metadata: Option<String>) -> Option<Self> {
+        (offset >= 0).then(|| Self { offset, leader_epoch, metadata: metadata.unwrap_or_default() })
+    }
+}
+
+pub type CommittedOffsets = BTreeMap<TopicPartition, CommittedOffset>;
+
+/// The outcome for each group.
+pub type GroupResults<T> = BTreeMap<String, Result<T, ClientError>>;
 
 impl ClusterClient {
     /// Asks the leaders for an offset of each partition, like [`Client::partition_offsets`].
@@ -63,6 +97,40 @@ impl ClusterClient {
             Ok(responses)
         })
     }
+
+    /// Runs an operation on the coordinators of many groups concurrently. It receives some groups of one coordinator.
+    ///
+    /// A group that has no result or a retriable error is repeated alone, as by [`Self::on_coordinator`].
+    pub fn on_coordinators<T: Send>(
+        &mut self,
+        groups: &[&str],
+        operation: impl Fn(&mut Client, &[&str]) -> Result<GroupResults<T>, ClientError> + Sync,
+    ) -> GroupResults<T> {
+        let coordinators = self.on_any_broker(|client| client.find_coordinators(groups)).unwrap_or_default();
+        let mut shares = Vec::new();
+        for (address, groups) in &coordinators {
+            let size = groups.len().div_ceil(CONNECTIONS_PER_COORDINATOR_MAX).max(GROUPS_PER_CONNECTION_MIN);
+            shares.extend(groups.chunks(size).map(|groups| (self.check_out(address), groups)));
+        }
+        let mut results = GroupResults::new();
+        thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for (broker, groups) in &mut shares {
+                threads.push(scope.spawn(|| broker.run(|client| operation(client, groups))));
+            }
+            for thread in threads {
+                results.extend(thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause)).unwrap_or_default());
+            }
+        });
+        shares.into_iter().for_each(|(broker, _)| self.check_in(broker));
+        for &group in groups {
+            if results.get(group).is_none_or(|result| result.as_ref().is_err_and(ClientError::is_retriable)) {
+                let alone = |client: &mut Client| result_of(operation(client, &[group])?, group);
+                results.insert(group.to_owned(), self.on_coordinator(group, alone));
+            }
+        }
+        results
+    }
 }
 
 impl Client {
@@ -95,6 +163,91 @@ impl Client {
             }
         }
         Ok(responses)
+    }
+
+    /// Returns the address of a consumer group's coordinator.
+    ///
+    /// # Errors
+    /// Fails if the request fails or is rejected. A cluster responds with `COORDINATOR_NOT_AVAILABLE` while it creates
+    /// its offsets topic.
+    pub fn find_coordinator(&mut self, group: &str) -> Result<BrokerAddress, ClientError> {
+        address_of(&self.call(&FindCoordinatorRequest::for_group(group))?.into_coordinator(), group)
+    }
+
+    /// Returns the groups of each coordinator, and omits those whose coordinator is not found.
+    fn find_coordinators<'a>(
+        &mut self,
+        groups: &[&'a str],
+    ) -> Result<BTreeMap<BrokerAddress, Vec<&'a str>>, ClientError> {
+        let mut coordinators: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for groups in groups.chunks(self.batch_size(ApiKey::FindCoordinator, FIND_COORDINATOR_BATCH_VERSION)) {
+            let coordinator_keys = groups.iter().map(|group| (*group).to_owned()).collect();
+            let request = FindCoordinatorRequest { coordinator_keys, ..FindCoordinatorRequest::for_group(groups[0]) };
+            let response = self.call(&request)?;
+            let found = match groups {
+                [group] => vec![Coordinator { key: (*group).to_owned(), ..response.into_coordinator() }],
+                _ => response.coordinators,
+            };
+            for coordinator in found {
+                if let Some(&group) = groups.iter().find(|group| **group == coordinator.key)
+                    && let Ok(address) = address_of(&coordinator, group)
+                {
+                    coordinators.entry(address).or_default().push(group);
+                }
+            }
+        }
+        Ok(coordinators)
+    }
+
+    /// Returns the committed offsets of a group. The connected broker must be the group's coordinator.
+    ///
+    /// # Errors
+    /// Fails if the request fails, or is rejected for the group or any partition, for example with `NOT_COORDINATOR`.
+    pub fn committed_offsets(&mut self, group: &str) -> Result<PartitionOffsets, ClientError> {
+        let committed = result_of(self.committed_offsets_of_groups(&[group], false)?, group)?;
+        Ok(committed.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
+    }
+
+    /// Returns everything that some groups have committed. The connected broker must be their coordinator.
+    ///
+    /// # Errors
+    /// Fails if a request fails. A rejected group has an error as its result. With `require_stable`, that is
+    /// `UNSTABLE_OFFSET_COMMIT` while an unfinished transaction has offsets of the group (KIP-447).
+    pub fn committed_offsets_of_groups(
+        &mut self,
+        groups: &[&str],
+        require_stable: bool,
+    ) -> Result<GroupResults<CommittedOffsets>, ClientError> {
+        let mut results = GroupResults::new();
+        for groups in groups.chunks(self.batch_size(ApiKey::OffsetFetch, OFFSET_FETCH_BATCH_VERSION)) {
+            let query = |group: &&str| OffsetFetchRequestGroup { group_id: (*group).to_owned(), ..Default::default() };
+            // The encoder writes only the field that the version has.
+            let request = OffsetFetchRequest {
+                group_id: groups[0].to_owned(),
+                groups: groups.iter().map(query).collect(),
+                require_stable,
+                ..Default::default()
+            };
+            let response = self.call_with_topic_names(&request)?;
+            if response.groups.is_empty() {
+                let rows = response.topics.into_iter().flat_map(|topic| {
+                    topic.partitions.into_iter().map(move |row| {
+                        let offset =
+                            CommittedOffset::from_wire(row.committed_offset, row.committed_leader_epoch, row.metadata);
+                        ((topic.name.clone(), row.partition_index), row.error_code, offset)
+                    })
+                });
+                results.insert(request.group_id, collect_offsets(groups[0], response.error_code, rows));
+            }
+            let requested = response.groups.into_iter().filter(|group| groups.contains(&group.group_id.as_str()));
+            results.extend(requested.map(|group| (group.group_id.clone(), offsets_of(group))));
+        }
+        Ok(results)
+    }
+
+    /// Returns the number of groups that one request can name.
+    fn batch_size(&self, api: ApiKey, batch_version: i16) -> usize {
+        if self.versions().highest(api) >= Some(batch_version) { NAMES_PER_REQUEST } else { 1 }
     }
 
     /// Commits offsets without joining the group, and creates the group if necessary. The connected broker must be the
@@ -222,4 +375,39 @@ fn check_group(code: i16, resource: &str) -> Result<(), ClientError> {
         _ => None,
     };
     check(code, resource, hint)
+}
+
+fn result_of<T>(mut results: GroupResults<T>, group: &str) -> Result<T, ClientError> {
+    results.remove(group).ok_or_else(|| empty_response(&format!("group {group}")))?
+}
+
+fn address_of(found: &Coordinator, group: &str) -> Result<BrokerAddress, ClientError> {
+    check(found.error_code, &format!("coordinator of group {group}"), found.error_message.as_deref())?;
+    BrokerAddress::advertised(found.node_id, &found.host, found.port)
+}
+
+fn offsets_of(group: OffsetFetchResponseGroup) -> Result<CommittedOffsets, ClientError> {
+    let rows = group.topics.into_iter().flat_map(|topic| {
+        topic.partitions.into_iter().map(move |row| {
+            let offset = CommittedOffset::from_wire(row.committed_offset, row.committed_leader_epoch, row.metadata);
+            ((topic.name.clone(), row.partition_index), row.error_code, offset)
+        })
+    });
+    collect_offsets(&group.group_id, group.error_code, rows)
+}
+
+/// Checks the error codes of a group and of its partitions.
+fn collect_offsets(
+    group: &str,
+    error_code: i16,
+    rows: impl Iterator<Item = (TopicPartition, i16, Option<CommittedOffset>)>,
+) -> Result<CommittedOffsets, ClientError> {
+    let resource = format!("offsets of group {group}");
+    check(error_code, &resource, None)?;
+    let mut offsets = CommittedOffsets::new();
+    for (partition, error_code, offset) in rows {
+        check(error_code, &resource, None)?;
+        offsets.extend(offset.map(|offset| (partition, offset)));
+    }
+    Ok(offsets)
 }

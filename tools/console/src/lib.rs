@@ -21,7 +21,6 @@ mod auth;
 mod brokers;
 mod cached;
 mod chart;
-mod command;
 mod config;
 mod context;
 mod groups;

@@ -8,6 +8,9 @@ use crate::{PageContext, PageError};
 
 const DEFAULT_PAGE_SIZE: usize = 50;
 
+/// The number of rows on a page whose rows have commands.
+pub(crate) const COMMAND_PAGE_SIZE: usize = 25;
+
 /// The maximum number of rows on a page, which bounds its weight.
 const PAGE_SIZE_MAX: usize = 100;
 

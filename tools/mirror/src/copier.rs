@@ -12,6 +12,7 @@ use sakia_client::{
     Client, ClientError, PartitionResponses, TopicPartition, check, group_by_topic, partition_name, topic_names,
 };
 use sakia_protocol::api::ApiKey;
+use sakia_protocol::batch::convert_legacy;
 use sakia_protocol::ids::{Offset, TopicId};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use sakia_protocol::mirror::{APPEND_BATCHES_MAX, Continuation, ContinuationError};
@@ -205,7 +206,10 @@ impl<'a> Copier<'a> {
         let offset = |value| Offset::from_wire(value).unwrap_or(Offset::ZERO);
         // Unless the source is empty, its log start offset may be inside a batch.
         let empty_end = if high_watermark == fetch_offset { fetch_offset } else { end };
-        let records = data.records.unwrap_or_default();
+        let records = convert_legacy(data.records.unwrap_or_default()).map_err(|error| {
+            let name = partition_name(partition);
+            CopyError::Failed(format!("{name}: cannot convert the old message at offset {fetch_offset}: {error}"))
+        })?;
         let continuation = self.partition(partition).orphans.continue_copy(offset(end), records, offset(empty_end));
         let continuation = continuation.map_err(|error| {
             let message = format!("{}: {error}", partition_name(partition));

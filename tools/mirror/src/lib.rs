@@ -11,11 +11,16 @@
 //! | `orphans` | Ends the transactions whose markers the source may have removed before they were copied |
 //! | `progress` | What the copiers share with the other threads |
 //! | `target` | The mirrored topics of the target, their [`status`], and the requests that only Sakia has |
+//! | `check` | Lists what will not arrive, or will behave differently |
 //! | `promote` | Ends the mirroring of topics |
+//! | `fence`, `late_writes` | Keep producers from writing to the source, and notice those that still do |
 //! | `selection` | Which topics, partitions and groups are copied |
 
 mod acls;
+mod check;
 mod copier;
+mod fence;
+mod late_writes;
 mod offsets;
 mod orphans;
 mod position;
@@ -30,15 +35,23 @@ use std::time::Duration;
 
 use sakia_client::{Bootstrap, ClientError, ClusterClient};
 
+pub use check::{Finding, Risk, check};
+pub use fence::unfence;
+pub use late_writes::{LateWrites, late_writes};
 pub use offsets::CopiedGroups;
 pub use promote::{Promotion, Readiness};
-pub use run::{Mirror, MirrorConfig, MirrorSummary};
+pub use run::{Mirror, MirrorConfig, MirrorScope, MirrorSummary};
 pub use selection::{NamePattern, Share, TopicSelection};
 pub use target::status;
 pub use topics::TopicOptions;
 
+use crate::position::CopyError;
+
 /// The suffix makes Sakia name the true leaders instead of relays, which do not accept mirrored batches.
 const CLIENT_ID: &str = "sakia-mirror-admin";
+
+/// How long a promotion repeats a request while leaders or coordinators change.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MirrorError {
@@ -49,8 +62,8 @@ pub enum MirrorError {
     Failed(String),
 }
 
-impl From<position::CopyError> for MirrorError {
-    fn from(error: position::CopyError) -> Self {
+impl From<CopyError> for MirrorError {
+    fn from(error: CopyError) -> Self {
         Self::Failed(error.to_string())
     }
 }
@@ -59,6 +72,14 @@ impl From<position::CopyError> for MirrorError {
 struct Clusters {
     source: ClusterClient,
     target: ClusterClient,
+}
+
+impl Clusters {
+    fn connect(source: &Bootstrap, target: &Bootstrap, retry_timeout: Duration) -> Result<Self, MirrorError> {
+        let target = target::connect_checked(target, retry_timeout)?;
+        let source = connect_to_source(source, retry_timeout).map_err(|error| CopyError::at_source(&error))?;
+        Ok(Self { source, target })
+    }
 }
 
 fn connect_to_source(source: &Bootstrap, retry_timeout: Duration) -> Result<ClusterClient, ClientError> {

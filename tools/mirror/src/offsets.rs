@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sakia_client::{ClientError, ClusterClient, CommittedOffset, CommittedOffsets, PartitionOffsets};
+use sakia_client::{
+    Client, ClientError, ClusterClient, CommittedOffset, CommittedOffsets, GroupResults, PartitionOffsets,
+};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::list_groups::ListedGroup;
 
@@ -49,72 +51,92 @@ impl OffsetSync {
             return result;
         }
         let mut groups = list_groups(&mut clusters.source, &mut result.problems);
-        groups.retain(|name, _| pattern.matches(name));
+        // Share groups have no committed offsets.
+        groups.retain(|name, group| pattern.matches(name) && !group.group_type.eq_ignore_ascii_case("share"));
         if result.problems.is_empty() {
             self.copied.retain(|name, _| groups.contains_key(name));
         }
-        for group in groups.into_values() {
-            if let Err(error) = self.copy_group(clusters, &group, ends, &mut result) {
-                result.problems.insert(format!("failed to copy the offsets of group {}: {error}", group.group_id));
+        let mut errors = BTreeMap::new();
+        // A commit is acknowledged before its offsets become visible, and the last pass must not miss them.
+        let mut originals = committed(&mut clusters.source, groups.keys(), self.is_final, at_source, &mut errors);
+        originals.retain(|_, offsets| {
+            offsets.retain(|partition, _| ends.contains_key(partition));
+            !offsets.is_empty()
+        });
+        let copies = committed(&mut clusters.target, originals.keys(), false, CopyError::at_target, &mut errors);
+        let plan = |(group, copies): (String, CommittedOffsets)| {
+            let originals = originals.remove(&group).unwrap_or_default();
+            let commits = self.next_commits(&group, &originals, &copies, ends);
+            (group, GroupOffsets { originals, copies, commits })
+        };
+        let planned: BTreeMap<String, GroupOffsets> = copies.into_iter().map(plan).collect();
+        let mut outcomes = commit(&mut clusters.target, &planned);
+        for (group, offsets) in planned {
+            let outcome = outcomes.remove(&group).unwrap_or(Ok(()));
+            if let Err(error) = self.on_committed(&groups[&group], offsets, outcome, &mut result) {
+                errors.insert(group, error);
             }
         }
+        let describe = |(group, error)| format!("failed to copy the offsets of group {group}: {error}");
+        result.problems.extend(errors.into_iter().map(describe));
         result
     }
 
-    fn copy_group(
-        &mut self,
-        clusters: &mut Clusters,
-        listed: &ListedGroup,
+    fn next_commits(
+        &self,
+        group: &str,
+        originals: &CommittedOffsets,
+        copies: &CommittedOffsets,
         ends: &PartitionOffsets,
-        result: &mut CopiedGroups,
-    ) -> Result<(), CopyError> {
-        let group = listed.group_id.as_str();
-        // A commit is acknowledged before its offsets become visible, and the last pass must not miss them.
-        let mut originals = match committed(&mut clusters.source, group, self.is_final) {
-            Err(error) if error.code() == Some(ErrorCode::UnstableOffsetCommit) => {
-                let message = "a transaction with its offsets is unfinished in the source; retry when it has ended";
-                return Err(CopyError::Failed(message.to_owned()));
-            }
-            result => result.map_err(|error| CopyError::at_source(&error))?,
-        };
-        originals.retain(|partition, _| ends.contains_key(partition));
-        if originals.is_empty() {
-            return Ok(());
-        }
-        let copies = committed(&mut clusters.target, group, false).map_err(|error| CopyError::at_target(&error))?;
-        let copied = self.copied.entry(group.to_owned()).or_default();
+    ) -> CommittedOffsets {
         let commits = originals.iter().filter_map(|(partition, original)| {
-            let may_rewind = self.is_final || copied.get(partition).is_some_and(|earlier| original.offset < *earlier);
+            let earlier = self.copied.get(group).and_then(|copied| copied.get(partition));
+            let may_rewind = self.is_final || earlier.is_some_and(|earlier| original.offset < *earlier);
             Some((partition.clone(), next_commit(original, copies.get(partition), ends[partition], may_rewind)?))
         });
-        let commits: CommittedOffsets = commits.collect();
+        commits.collect()
+    }
+
+    fn on_committed(
+        &mut self,
+        listed: &ListedGroup,
+        GroupOffsets { originals, copies, commits }: GroupOffsets,
+        outcome: Result<(), ClientError>,
+        result: &mut CopiedGroups,
+    ) -> Result<(), CopyError> {
+        let group = &listed.group_id;
         let is_behind =
             commits.iter().any(|(key, wanted)| copies.get(key).is_none_or(|copy| copy.offset < wanted.offset));
-        let mut is_refused = false;
-        if !commits.is_empty() {
-            let has_members = |code| matches!(code, ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress);
-            match clusters.target.on_coordinator(group, |client| client.commit_offsets_with_metadata(group, &commits)) {
-                Err(error) if !error.code().is_some_and(has_members) => return Err(CopyError::at_target(&error)),
-                // Members matter only if the group is about to need these offsets.
-                Err(_) if self.is_final && is_behind => {
-                    return Err(CopyError::Failed("it has active members in the target; stop them first".to_owned()));
-                }
-                result => is_refused = result.is_err(),
+        let has_members = |code| matches!(code, ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress);
+        let is_refused = match outcome {
+            Err(error) if !error.code().is_some_and(has_members) => return Err(CopyError::at_target(&error)),
+            // Members matter only if the group is about to need these offsets.
+            Err(_) if self.is_final && is_behind => {
+                return Err(CopyError::Failed("it has active members in the target; stop them first".to_owned()));
             }
-        }
+            outcome => outcome.is_err(),
+        };
         let is_ahead = originals.iter().any(|(partition, original)| {
             (is_refused || !commits.contains_key(partition))
                 && copies.get(partition).is_some_and(|copy| copy.offset > original.offset)
         });
         let is_active = !["", "Empty", "Dead"].contains(&listed.group_state.as_str());
-        result.groups.insert(group.to_owned());
-        result.ahead.extend(is_ahead.then(|| group.to_owned()));
-        result.active.extend(is_active.then(|| group.to_owned()));
+        result.groups.insert(group.clone());
+        result.ahead.extend(is_ahead.then(|| group.clone()));
+        result.active.extend(is_active.then(|| group.clone()));
         if !is_refused {
-            copied.extend(originals.into_iter().map(|(partition, original)| (partition, original.offset)));
+            let offsets = originals.into_iter().map(|(partition, original)| (partition, original.offset));
+            self.copied.entry(group.clone()).or_default().extend(offsets);
         }
         Ok(())
     }
+}
+
+/// The offsets of one group in the source and in the target, and those to commit in the target.
+struct GroupOffsets {
+    originals: CommittedOffsets,
+    copies: CommittedOffsets,
+    commits: CommittedOffsets,
 }
 
 /// Returns what to commit in the target, if anything. `may_rewind` says whether the source's offset can have been reset.
@@ -133,15 +155,56 @@ fn next_commit(
     is_needed.then_some(wanted)
 }
 
-fn committed(cluster: &mut ClusterClient, group: &str, require_stable: bool) -> Result<CommittedOffsets, ClientError> {
-    match cluster.on_coordinator(group, |client| client.committed_offsets_with_metadata(group, require_stable)) {
-        Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => Ok(CommittedOffsets::new()),
-        result => result,
+/// Returns the offsets of the groups that can be read, and adds the others to `errors`.
+fn committed<'a>(
+    cluster: &mut ClusterClient,
+    groups: impl Iterator<Item = &'a String>,
+    require_stable: bool,
+    convert: fn(&ClientError) -> CopyError,
+    errors: &mut BTreeMap<String, CopyError>,
+) -> BTreeMap<String, CommittedOffsets> {
+    let groups = Vec::from_iter(groups.map(String::as_str));
+    let read = |client: &mut Client, groups: &[&str]| client.committed_offsets_of_groups(groups, require_stable);
+    let mut offsets = BTreeMap::new();
+    for (group, result) in cluster.on_coordinators(&groups, read) {
+        match result {
+            Err(error) if error.code() != Some(ErrorCode::GroupIdNotFound) => {
+                drop(errors.insert(group, convert(&error)))
+            }
+            result => drop(offsets.insert(group, result.unwrap_or_default())),
+        }
     }
+    offsets
+}
+
+fn at_source(error: &ClientError) -> CopyError {
+    if error.code() == Some(ErrorCode::UnstableOffsetCommit) {
+        let message = "a transaction with its offsets is unfinished in the source; retry when it has ended";
+        return CopyError::Failed(message.to_owned());
+    }
+    CopyError::at_source(error)
+}
+
+/// Returns the outcome for each group that has anything to commit.
+fn commit(target: &mut ClusterClient, planned: &BTreeMap<String, GroupOffsets>) -> GroupResults<()> {
+    let changed = planned.iter().filter(|(_, offsets)| !offsets.commits.is_empty());
+    target.on_coordinators(&Vec::from_iter(changed.map(|(group, _)| group.as_str())), |client, groups| {
+        let mut results = GroupResults::new();
+        for &group in groups {
+            match client.commit_offsets_with_metadata(group, &planned[group].commits) {
+                Err(error) if error.is_connection_failure() => return Err(error),
+                result => results.insert(group.to_owned(), result),
+            };
+        }
+        Ok(results)
+    })
 }
 
 /// Lists the groups of all brokers that respond.
-fn list_groups(source: &mut ClusterClient, problems: &mut BTreeSet<String>) -> BTreeMap<String, ListedGroup> {
+pub(crate) fn list_groups(
+    source: &mut ClusterClient,
+    problems: &mut BTreeSet<String>,
+) -> BTreeMap<String, ListedGroup> {
     let lists = match source.on_each_broker(|_, client| client.list_groups()) {
         Ok(lists) => lists.into_values().collect(),
         Err(error) => vec![Err(error)],
@@ -162,22 +225,22 @@ fn list_groups(source: &mut ClusterClient, problems: &mut BTreeSet<String>) -> B
 mod tests {
     use super::*;
 
-    fn commit(offset: i64, leader_epoch: i32) -> CommittedOffset {
+    fn at(offset: i64, leader_epoch: i32) -> CommittedOffset {
         CommittedOffset { offset, leader_epoch, metadata: "stream time".to_owned() }
     }
 
     #[test]
     fn offset_loses_its_epoch_and_stays_within_the_copy() {
-        assert_eq!(next_commit(&commit(50, 9), None, 100, true), Some(commit(50, -1)));
-        assert_eq!(next_commit(&commit(50, 9), None, 20, true), Some(commit(20, -1)));
-        assert_eq!(next_commit(&commit(50, 9), Some(&commit(20, -1)), 100, false), Some(commit(50, -1)));
-        assert_eq!(next_commit(&commit(50, 9), Some(&commit(50, -1)), 100, true), None);
+        assert_eq!(next_commit(&at(50, 9), None, 100, true), Some(at(50, -1)));
+        assert_eq!(next_commit(&at(50, 9), None, 20, true), Some(at(20, -1)));
+        assert_eq!(next_commit(&at(50, 9), Some(&at(20, -1)), 100, false), Some(at(50, -1)));
+        assert_eq!(next_commit(&at(50, 9), Some(&at(50, -1)), 100, true), None);
     }
 
     #[test]
     fn reset_is_followed_but_a_group_that_may_rewind_is_not_rewound() {
-        assert_eq!(next_commit(&commit(10, 9), Some(&commit(50, -1)), 100, true), Some(commit(10, -1)));
-        assert_eq!(next_commit(&commit(10, 9), Some(&commit(50, -1)), 100, false), None);
-        assert_eq!(next_commit(&commit(10, 9), Some(&commit(50, 0)), 100, true), None);
+        assert_eq!(next_commit(&at(10, 9), Some(&at(50, -1)), 100, true), Some(at(10, -1)));
+        assert_eq!(next_commit(&at(10, 9), Some(&at(50, -1)), 100, false), None);
+        assert_eq!(next_commit(&at(10, 9), Some(&at(50, 0)), 100, true), None);
     }
 }

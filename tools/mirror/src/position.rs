@@ -7,16 +7,24 @@ use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
-use sakia_client::{Client, ClientError, ClusterClient, Isolation, TopicPartition, check, partition_name};
-use sakia_protocol::batch::{BatchHeader, headers};
+use sakia_client::{
+    Client, ClientError, ClusterClient, Isolation, PartitionOffsets, PartitionResponses, TopicPartition, check,
+    group_by_topic, partition_name,
+};
+use sakia_protocol::batch::{BatchHeader, convert_legacy, headers};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
-use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse};
+use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
 use sakia_protocol::mirror::{Comparison, compare_last_batch};
 
 use crate::Clusters;
 
 /// How long a broker may take to read a batch, which can be in tiered storage.
 const READ_WAIT_MS: i32 = 10_000;
+
+/// The limits for each partition in the first and the last request for single batches. The last is also that of a
+/// whole response.
+const HEADER_READ_BYTES_MIN: i32 = 16 << 10;
+const HEADER_READ_BYTES_MAX: i32 = 16 << 20;
 
 /// The reason why a partition is not being copied.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -75,8 +83,8 @@ pub(crate) fn locate(clusters: &mut Clusters, partitions: &BTreeSet<TopicPartiti
         (copy.end > copy.start.max(source.start)).then(|| (partition.clone(), copy.end - 1))
     });
     let last_offsets = last_offsets.collect();
-    let copied = on_each(&mut clusters.target, &last_offsets, read_header, CopyError::at_target);
-    let original = on_each(&mut clusters.source, &last_offsets, read_header, CopyError::at_source);
+    let copied = read_headers(&mut clusters.target, &last_offsets, CopyError::at_target);
+    let original = read_headers(&mut clusters.source, &last_offsets, CopyError::at_source);
     for ((partition, copied), original) in copied.into_iter().zip(original.into_values()) {
         let compared =
             positions[&partition].clone().and_then(|position| match compare_last_batch(&copied?, &original?) {
@@ -93,7 +101,7 @@ pub(crate) fn locate(clusters: &mut Clusters, partitions: &BTreeSet<TopicPartiti
     positions
 }
 
-fn log_ranges(
+pub(crate) fn log_ranges(
     cluster: &mut ClusterClient,
     partitions: &BTreeSet<TopicPartition>,
     convert: fn(&ClientError) -> CopyError,
@@ -106,26 +114,6 @@ fn log_ranges(
         (partition, range)
     });
     complete(partitions, ranges.collect(), error.as_ref().map(convert))
-}
-
-/// Sends one request for each partition to its leader.
-pub(crate) fn on_each<Q: Sync, T: Send>(
-    cluster: &mut ClusterClient,
-    queries: &BTreeMap<TopicPartition, Q>,
-    request: impl Fn(&mut Client, &TopicPartition, &Q) -> Result<T, ClientError> + Sync,
-    convert: fn(&ClientError) -> CopyError,
-) -> CopyResults<T> {
-    let results = cluster.on_leaders(queries, |client, queries| {
-        let mut responses = BTreeMap::new();
-        for (partition, query) in queries {
-            match request(client, partition, query) {
-                Err(error) if error.is_connection_failure() => return Err(error),
-                result => responses.insert((*partition).clone(), result),
-            };
-        }
-        Ok(responses)
-    });
-    complete(queries.keys(), results.values, results.error.as_ref().map(convert))
 }
 
 /// Runs an operation once, on the leader of a partition.
@@ -158,9 +146,58 @@ pub(crate) fn wait_if_throttled(response: &FetchResponse) -> bool {
     is_throttled
 }
 
-/// Returns the header of the batch that contains `offset`, or of the next one if compaction has removed it.
-fn read_header(client: &mut Client, partition: &TopicPartition, offset: &i64) -> Result<BatchHeader, ClientError> {
-    Ok(read_batches(client, partition, *offset, 1)?[0])
+/// Returns the header of the batch at an offset of each partition, or of the next one if compaction has removed it.
+pub(crate) fn read_headers(
+    cluster: &mut ClusterClient,
+    offsets: &PartitionOffsets,
+    convert: fn(&ClientError) -> CopyError,
+) -> CopyResults<BatchHeader> {
+    let results = cluster.on_leaders(offsets, read_headers_from_leader);
+    complete(offsets.keys(), results.values, results.error.as_ref().map(convert))
+}
+
+/// A broker returns only whole batches, and exceeds the limits only for the first one. The partitions without a result
+/// are therefore requested again, with a higher limit.
+fn read_headers_from_leader(
+    client: &mut Client,
+    queries: &[(&TopicPartition, &i64)],
+) -> Result<PartitionResponses<BatchHeader>, ClientError> {
+    let mut results = PartitionResponses::new();
+    let mut pending = queries.to_vec();
+    let mut partition_max_bytes = HEADER_READ_BYTES_MIN;
+    while !pending.is_empty() {
+        let topics = group_by_topic(pending.iter().copied(), |partition, &fetch_offset| FetchPartition {
+            partition,
+            fetch_offset,
+            partition_max_bytes,
+            ..FetchPartition::default()
+        });
+        let topics = topics.map(|(topic, partitions)| FetchTopic { topic, partitions, ..Default::default() }).collect();
+        let response = fetch(client, FetchRequest { max_bytes: HEADER_READ_BYTES_MAX, topics, ..Default::default() })?;
+        check(response.error_code, "fetching", None)?;
+        let mut found = PartitionResponses::new();
+        for topic in response.responses {
+            for data in topic.partitions {
+                let partition = (topic.topic.clone(), data.partition_index);
+                let first = headers_of(&partition, data).map(|headers| headers.first().copied());
+                found.extend(first.transpose().map(|result| (partition, result)));
+            }
+        }
+        let count = pending.len();
+        pending.retain(|(partition, _)| {
+            let Some((partition, result)) = found.remove_entry(partition) else { return true };
+            results.insert(partition, result);
+            false
+        });
+        if pending.len() == count {
+            // No limit applies to the first partition, so it is unreadable. The others are tried again if a higher
+            // limit can help.
+            let failed = if partition_max_bytes == HEADER_READ_BYTES_MAX { count } else { 1 };
+            results.extend(pending.drain(..failed).map(|(key, offset)| (key.clone(), Err(unreadable(key, *offset)))));
+        }
+        partition_max_bytes = (partition_max_bytes * 8).min(HEADER_READ_BYTES_MAX);
+    }
+    Ok(results)
 }
 
 /// Returns the headers of at least one batch from `offset` on, which must be below the high watermark.
@@ -170,22 +207,33 @@ pub(crate) fn read_batches(
     offset: i64,
     bytes_max: i32,
 ) -> Result<Vec<BatchHeader>, ClientError> {
-    let name = partition_name(partition);
-    let request = FetchRequest::for_partition(&partition.0, partition.1, offset, bytes_max);
+    let response = fetch(client, FetchRequest::for_partition(&partition.0, partition.1, offset, bytes_max))?;
+    let found = headers_of(partition, response.into_partition().unwrap_or_default())?;
+    if found.is_empty() { Err(unreadable(partition, offset)) } else { Ok(found) }
+}
+
+/// Waits for any records, and repeats the request while a quota holds them back.
+fn fetch(client: &mut Client, request: FetchRequest) -> Result<FetchResponse, ClientError> {
     let request = FetchRequest { max_wait_ms: READ_WAIT_MS, min_bytes: 1, ..request };
-    let response = loop {
+    loop {
         let response = client.fetch(&request)?;
         if !wait_if_throttled(&response) {
-            break response;
+            return Ok(response);
         }
-    };
-    let data = response.into_partition().unwrap_or_default();
-    check(data.error_code, &name, None)?;
-    let records = data.records.unwrap_or_default();
-    let mut batches = headers(&records);
-    let found: Vec<_> = batches.by_ref().map(|batch| batch.header).collect();
-    if found.is_empty() {
-        return Err(ClientError::InvalidResponse(format!("{name}: cannot read offset {offset}: {}", batches.finish())));
     }
-    Ok(found)
+}
+
+fn headers_of(partition: &TopicPartition, data: PartitionData) -> Result<Vec<BatchHeader>, ClientError> {
+    let name = partition_name(partition);
+    check(data.error_code, &name, None)?;
+    let records = convert_legacy(data.records.unwrap_or_default())
+        .map_err(|error| ClientError::InvalidResponse(format!("{name}: cannot convert an old message: {error}")))?;
+    Ok(headers(&records).map(|batch| batch.header).collect())
+}
+
+fn unreadable(partition: &TopicPartition, offset: i64) -> ClientError {
+    ClientError::InvalidResponse(format!(
+        "{}: the broker returns no batch at offset {offset}",
+        partition_name(partition)
+    ))
 }

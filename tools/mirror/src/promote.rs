@@ -8,27 +8,25 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use sakia_client::{
-    Bootstrap, Client, ClientError, ClusterClient, Isolation, PartitionOffsets, TopicPartition, partition_name,
-    transactions,
+    Bootstrap, Client, ClientError, ClusterClient, Isolation, PartitionOffsets, PartitionResponses, TopicPartition,
+    partition_name, transactions,
 };
 use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
 use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 
+use crate::check::{check_promotion, check_without_source};
 use crate::offsets::{CopiedGroups, OffsetSync};
-use crate::position::{CopyError, Position, locate, on_each};
+use crate::position::{CopyError, Position, locate};
 use crate::target::{
     LeaderState, TargetTopics, describe_topics, partitions_of, retry_unless, selected_topics, source_identity,
 };
-use crate::{Clusters, MirrorError, NamePattern, TopicSelection, connect_to_source, connect_to_target, target};
+use crate::{Clusters, Finding, MirrorError, NamePattern, RETRY_TIMEOUT, TopicSelection, fence, target};
 
 /// How long the source must have received no records, as a sign that its producers have stopped.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a request is repeated while leaders or coordinators change.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What keeps the copies from being complete.
 #[derive(Default, Debug)]
@@ -61,6 +59,8 @@ pub struct Promotion {
     topics: TargetTopics,
     /// The clients for the steps that involve the source, from [`Self::connect`] on.
     clusters: Option<Clusters>,
+    /// The topics that this promotion has fenced in the source.
+    source_fences: BTreeSet<String>,
 }
 
 impl Promotion {
@@ -71,21 +71,50 @@ impl Promotion {
     pub fn new(target: &Bootstrap, selection: TopicSelection) -> Result<Self, MirrorError> {
         let mut client = target::connect_checked(target, RETRY_TIMEOUT)?;
         let topics = target::mirrored_topics(&mut client, &selection)?;
-        Ok(Self { target: target.clone(), client, selection, topics, clusters: None })
+        Ok(Self { target: target.clone(), client, selection, topics, clusters: None, source_fences: BTreeSet::new() })
     }
 
     pub fn topics(&self) -> Vec<String> {
         self.topics.keys().cloned().collect()
     }
 
-    /// Connects to the source. Without it, nothing is checked and no offsets are copied.
+    /// Connects to the source. Without it, nothing is compared and no offsets are copied.
     ///
     /// # Errors
     /// Fails if the source or the target cannot be connected to. The promotion is then unchanged.
     pub fn connect(&mut self, source: &Bootstrap) -> Result<(), MirrorError> {
-        let source = connect_to_source(source, RETRY_TIMEOUT).map_err(|error| CopyError::at_source(&error))?;
-        self.clusters = Some(Clusters { source, target: connect_to_target(&self.target, RETRY_TIMEOUT)? });
+        self.clusters = Some(Clusters::connect(source, &self.target, RETRY_TIMEOUT)?);
         Ok(())
+    }
+
+    /// Returns the differences between the clusters that would lose records or widen access.
+    pub fn risks(&mut self) -> Vec<Finding> {
+        let topics = self.topics();
+        match &mut self.clusters {
+            Some(clusters) => check_promotion(clusters, topics),
+            None => check_without_source(&mut self.client, &topics),
+        }
+    }
+
+    /// Denies all writes to the topics in the source.
+    ///
+    /// # Errors
+    /// Fails if the source has no authorizer, or does not let this user change its ACLs. Some topics may be fenced.
+    pub fn fence_source(&mut self) -> Result<(), MirrorError> {
+        let topics = self.topics();
+        let Some(Clusters { source, .. }) = &mut self.clusters else { return Ok(()) };
+        self.source_fences = fence::unfenced_topics(source, topics)?;
+        Ok(fence::create(source, &self.source_fences).map_err(|error| CopyError::at_source(&error))?)
+    }
+
+    /// Undoes [`Self::fence_source`], except for the topics whose promotion an earlier attempt has begun.
+    ///
+    /// # Errors
+    /// Fails if the source does not delete the ACLs.
+    pub fn unfence_source(&mut self) -> Result<(), MirrorError> {
+        let Some(Clusters { source, .. }) = &mut self.clusters else { return Ok(()) };
+        self.source_fences.retain(|name| self.topics[name].state == MirrorState::Mirroring);
+        Ok(fence::delete(source, &self.source_fences).map_err(|error| CopyError::at_source(&error))?)
     }
 
     /// Waits until the copies are complete and the source is quiet, or until `timeout`. It changes nothing.
@@ -111,7 +140,9 @@ impl Promotion {
                 return readiness;
             }
             on_progress(&readiness);
-            thread::sleep(POLL_INTERVAL);
+            // Producers are waiting, so the last check begins as soon as the quiet period ends.
+            let until_quiet = (last_change.1 + QUIET_PERIOD).saturating_duration_since(Instant::now());
+            thread::sleep(if readiness.missing.is_empty() { until_quiet } else { POLL_INTERVAL });
         }
     }
 
@@ -167,6 +198,11 @@ impl Promotion {
                         let name = partition_name(&partition);
                         readiness.missing.insert(format!("{name} lacks offsets {} to {}", copy.end, source.end - 1));
                     }
+                    if copy.start > source.start {
+                        let name = partition_name(&partition);
+                        let offsets = format!("{} to {}", source.start, copy.start - 1);
+                        readiness.missing.insert(format!("the target has deleted offsets {offsets} of {name}"));
+                    }
                     readiness.positions.insert(partition, position);
                 }
                 // An earlier attempt may have appended markers that the source does not have.
@@ -205,9 +241,9 @@ impl Promotion {
     /// timeout. Some topics may then already be fenced.
     pub fn fence(&mut self) -> Result<BTreeSet<String>, MirrorError> {
         let promoting = BTreeMap::from([(MIRROR_STATE.to_owned(), Some(MirrorState::Promoting.name().to_owned()))]);
-        for (name, _) in self.topics.iter().filter(|(_, topic)| topic.state == MirrorState::Mirroring) {
-            self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(name, &promoting)))?;
-        }
+        let mirrored = self.topics.iter().filter(|(_, topic)| topic.state == MirrorState::Mirroring);
+        let names = Vec::from_iter(mirrored.map(|(name, _)| name.as_str()));
+        self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(&names, &promoting)))?;
         let report = |partition: TopicPartition| {
             let report = MirrorReport {
                 topic_id: self.topics[&partition.0].id,
@@ -242,13 +278,10 @@ impl Promotion {
             current.get(name).is_none_or(|current| current.id == topic.id && current.state != MirrorState::None)
         });
         let queries = partitions_of(&self.topics).into_iter().map(|partition| (partition, ())).collect();
-        let abort = |client: &mut Client, partition: &TopicPartition, (): &()| abort_transactions(client, partition);
-        let aborted =
-            on_each(&mut self.client, &queries, abort, CopyError::at_target).into_values().sum::<Result<_, _>>()?;
+        let aborted = self.client.on_leaders(&queries, abort_transactions).complete()?.into_values().sum();
         let removals = BTreeMap::from([MIRROR_STATE, MIRROR_SOURCE].map(|key| (key.to_owned(), None)));
-        for name in self.topics.keys() {
-            self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(name, &removals)))?;
-        }
+        let names = Vec::from_iter(self.topics.keys().map(String::as_str));
+        self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(&names, &removals)))?;
         Ok(aborted)
     }
 }
@@ -314,14 +347,34 @@ fn committing_partitions(client: &mut Client) -> Result<Vec<TopicPartition>, Cli
     Ok(partitions)
 }
 
-fn abort_transactions(client: &mut Client, partition: &TopicPartition) -> Result<usize, ClientError> {
-    let open = target::open_transactions(client, partition)?;
-    if !open.is_empty() {
-        transactions::write_abort_markers(client, partition, &open)?;
+/// Returns the number of markers for each partition, which the connected broker must lead.
+fn abort_transactions(
+    client: &mut Client,
+    queries: &[(&TopicPartition, &())],
+) -> Result<PartitionResponses<usize>, ClientError> {
+    let partitions = || queries.iter().map(|(partition, ())| *partition);
+    let mut results = PartitionResponses::new();
+    for (partition, open) in transactions::open_in(client, partitions())? {
+        let aborted = open.and_then(|open| {
+            if !open.is_empty() {
+                transactions::write_abort_markers(client, &partition, &open)?;
+            }
+            Ok(open.len())
+        });
+        match aborted {
+            Err(error) if error.is_connection_failure() => return Err(error),
+            aborted => results.insert(partition, aborted),
+        };
     }
     // An earlier marker, of the source or of an attempt that timed out, could still be lost with this leader.
     // The last stable offset passes a transaction only once its marker is committed.
-    let stable =
-        client.partition_offsets([partition], LATEST, Isolation::ReadCommitted)?.remove(partition).transpose()?;
-    target::check_log_end(client, partition, stable.unwrap_or(-1)).map(|()| open.len())
+    let stable = client.partition_offsets(partitions(), LATEST, Isolation::ReadCommitted)?;
+    let leaders = target::describe_leaders(client, queries)?;
+    let confirm = |(partition, aborted): (TopicPartition, Result<usize, ClientError>)| {
+        let end = leaders.get(&partition).and_then(|leader| Some(leader.as_ref().ok()?.log_end_offset));
+        let is_committed = matches!(stable.get(&partition), Some(Ok(stable)) if end == Some(*stable));
+        let confirmed = retry_unless(is_committed, &partition, target::END_NOT_COMMITTED);
+        (partition, aborted.and_then(|markers| confirmed.map(|()| markers)))
+    };
+    Ok(results.into_iter().map(confirm).collect())
 }

@@ -6,6 +6,7 @@
 //! | `copier` | Copies the batches of some partitions that have the same leader in the source |
 //! | `heartbeats` | Reports the progress to the target's leaders, and lasting failures to the user |
 //! | `log-starts`, `offsets`, `acls` | Copy log start offsets, committed offsets and ACLs |
+//! | `late-writes` | Reports records that the source has received after a promotion |
 //!
 //! The threads run until the process exits, which is safe at any moment.
 
@@ -22,6 +23,7 @@ use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 
 use crate::acls::AclSync;
 use crate::copier::{Assignment, Copier};
+use crate::late_writes::{LateWriteDetector, LateWrites};
 use crate::offsets::OffsetSync;
 use crate::position::CopyError;
 use crate::progress::{PartitionProgress, SharedState};
@@ -40,8 +42,9 @@ const NEW_TOPIC_DELAY: Duration = Duration::from_millis(200);
 /// The number of lines that may wait to be shown.
 const MESSAGES_MAX: usize = 10_000;
 
+/// What is copied, and between which clusters.
 #[derive(Clone, Debug)]
-pub struct MirrorConfig {
+pub struct MirrorScope {
     pub source: Bootstrap,
     pub target: Bootstrap,
     pub topics: TopicSelection,
@@ -49,6 +52,11 @@ pub struct MirrorConfig {
     /// The groups whose committed offsets are copied.
     pub groups: NamePattern,
     pub copies_acls: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct MirrorConfig {
+    pub scope: MirrorScope,
     pub share: Share,
     /// The number of copiers for each broker of the source. Each holds up to about 32 MiB.
     pub copiers_per_broker: u32,
@@ -89,9 +97,10 @@ impl Mirror {
     /// Fails if a cluster is unreachable, or if the target is not Sakia or does not allow this user to mirror. Later
     /// failures are retried forever.
     pub fn start(config: MirrorConfig) -> Result<Self, MirrorError> {
-        let mut target = target::connect_checked(&config.target, Duration::ZERO)?;
+        let mut target = target::connect_checked(&config.scope.target, Duration::ZERO)?;
         target.on_any_broker(|client| target::heartbeat(client, &[]))?;
-        let source = connect_to_source(&config.source, Duration::ZERO).and_then(|mut source| source.refresh(Some(&[])));
+        let source =
+            connect_to_source(&config.scope.source, Duration::ZERO).and_then(|mut source| source.refresh(Some(&[])));
         let source = source.map_err(|error| CopyError::at_source(&error))?;
         let own = target.refresh(Some(&[]))?;
         if source.cluster_id == own.cluster_id && source.brokers.iter().any(|broker| own.brokers.contains(broker)) {
@@ -106,11 +115,16 @@ impl Mirror {
             spawn("log-starts", &context, |context| context.run_sync_loop(|it| copy_log_starts(it, &context.shared))),
             spawn("offsets", &context, |context| {
                 let mut sync = OffsetSync::default();
-                context
-                    .run_sync_loop(|it| sync.run(it, &context.config.groups, &context.shared.trusted_ends()).problems);
+                context.run_sync_loop(|it| {
+                    sync.run(it, &context.config.scope.groups, &context.shared.trusted_ends()).problems
+                });
+            }),
+            spawn("late-writes", &context, |context| {
+                let mut late_writes = LateWriteDetector::default();
+                context.run_sync_loop(|it| describe_late_writes(late_writes.find(it, &context.config.scope.topics)));
             }),
         ];
-        if context.config.copies_acls {
+        if context.config.scope.copies_acls {
             threads.push(spawn("acls", &context, |context| {
                 let mut sync = AclSync::default();
                 let describe = |error| format!("failed to copy ACLs: {error}");
@@ -151,8 +165,10 @@ impl MirrorContext {
         if let Some(clusters) = slot {
             return Ok(clusters);
         }
-        let source = connect_to_source(&self.config.source, Duration::ZERO).map_err(|it| CopyError::at_source(&it))?;
-        let target = connect_to_target(&self.config.target, Duration::ZERO).map_err(|it| CopyError::at_target(&it))?;
+        let source =
+            connect_to_source(&self.config.scope.source, Duration::ZERO).map_err(|it| CopyError::at_source(&it))?;
+        let target =
+            connect_to_target(&self.config.scope.target, Duration::ZERO).map_err(|it| CopyError::at_target(&it))?;
         Ok(slot.insert(Clusters { source, target }))
     }
 
@@ -219,7 +235,7 @@ fn run_topic_loop(context: &Arc<MirrorContext>) {
     loop {
         let synced = context
             .connect(&mut clusters)
-            .and_then(|it| topics::sync(it, &config.topics, &config.topic_options, shared));
+            .and_then(|it| topics::sync(it, &config.scope.topics, &config.scope.topic_options, shared));
         let has_changed = synced.as_ref().is_ok_and(|sync| sync.has_changed);
         match synced {
             Ok(sync) => {
@@ -317,7 +333,7 @@ fn run_heartbeat_loop(context: &MirrorContext) {
         };
         let reports: BTreeMap<_, _> = context.shared.partitions().iter().map(report).collect();
         problems.report(reports.values().filter_map(|report| report.error_message.clone()).collect(), &context.shared);
-        client = client.or_else(|| connect_to_target(&context.config.target, Duration::ZERO).ok());
+        client = client.or_else(|| connect_to_target(&context.config.scope.target, Duration::ZERO).ok());
         let Some(client) = &mut client else { continue };
         let results = client.on_leaders(&reports, target::heartbeat);
         // Nothing may be copied to a topic that has been promoted, even before the next pass over the topics.
@@ -327,6 +343,12 @@ fn run_heartbeat_loop(context: &MirrorContext) {
             let _ = client.refresh(Some(&topic_names(reports.keys())));
         }
     }
+}
+
+fn describe_late_writes(LateWrites { partitions, error }: LateWrites) -> BTreeSet<String> {
+    let describe = |name| format!("{name} is not mirrored, and its last records are only in the source");
+    let error = error.map(|error| format!("failed to look for writes to promoted topics: {error}"));
+    partitions.into_iter().map(describe).chain(error).collect()
 }
 
 /// Deletes the records from the copies that their sources have deleted. Returns the problems.

@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use regex_lite::Regex;
 use sakia_client::TopicPartition;
+use sakia_config::internal_topics::is_internal;
 
 /// A regular expression that must match a whole name.
 #[derive(Clone, Debug)]
@@ -34,13 +35,17 @@ pub struct TopicSelection {
 }
 
 impl TopicSelection {
-    /// Returns whether a topic is selected. One whose name starts with `__` is selected only by that name, because
-    /// brokers keep their own state in such topics.
+    /// Returns whether a topic is selected. Those in which Kafka and Sakia keep their own state never are.
     pub(crate) fn contains(&self, topic: &str) -> bool {
         let is_matched = self.pattern.as_ref().map_or(self.names.is_empty(), |pattern| pattern.matches(topic));
-        let is_included = self.names.iter().any(|name| name == topic) || (is_matched && !topic.starts_with("__"));
+        let is_included = !is_broker_topic(topic) && (is_matched || self.names.iter().any(|name| name == topic));
         is_included && !self.excluded.as_ref().is_some_and(|excluded| excluded.matches(topic))
     }
+}
+
+/// Returns whether brokers keep their own state in a topic.
+pub(crate) fn is_broker_topic(topic: &str) -> bool {
+    is_internal(topic) || ["__share_group_state", "__cluster_metadata"].contains(&topic)
 }
 
 /// The partitions that one of several processes copies. It is written `2/3` for the second of three.
@@ -93,12 +98,13 @@ mod tests {
                 pattern: pattern.map(|text| text.parse().unwrap()),
                 excluded: excluded.map(|text| text.parse().unwrap()),
             };
-            Vec::from_iter(["a.b", "axb", "a.bc", "__x"].into_iter().filter(|topic| selection.contains(topic)))
+            let topics = ["a.b", "axb", "a.bc", "__x", "__consumer_offsets"];
+            Vec::from_iter(topics.into_iter().filter(|topic| selection.contains(topic)))
         };
-        assert_eq!(selected(&[], None, None), ["a.b", "axb", "a.bc"]);
+        assert_eq!(selected(&[], None, None), ["a.b", "axb", "a.bc", "__x"]);
         assert_eq!(selected(&["a.b", "__x"], None, None), ["a.b", "__x"]);
-        assert_eq!(selected(&[], Some("a.b|_.*"), None), ["a.b", "axb"]);
-        assert_eq!(selected(&[], None, Some("a.b")), ["a.bc"]);
+        assert_eq!(selected(&[], Some("a.b|_.*"), None), ["a.b", "axb", "__x"]);
+        assert_eq!(selected(&[], None, Some("a.b")), ["a.bc", "__x"]);
         assert!("a)|(b".parse::<NamePattern>().is_err());
     }
 

@@ -19,13 +19,17 @@ use sakia_protocol::messages::mirror_append::{MirrorAppendRequest, MirroredRecor
 use sakia_protocol::messages::mirror_heartbeat::{MirrorHeartbeatRequest, MirrorReport};
 
 use crate::position::CopyError;
+use crate::selection::is_broker_topic;
 use crate::{MirrorError, TopicSelection, connect_to_source, connect_to_target};
+
+pub(crate) const END_NOT_COMMITTED: &str = "the end of the log is not committed";
 
 /// A topic of the target, which may or may not be mirrored.
 #[derive(Clone, Debug)]
 pub(crate) struct TargetTopic {
     pub(crate) id: TopicId,
     pub(crate) partition_count: usize,
+    pub(crate) replication_factor: usize,
     pub(crate) state: MirrorState,
     /// The value of `mirror.source`.
     pub(crate) source: String,
@@ -50,6 +54,22 @@ pub(crate) fn selected_topics<'a>(
 ) -> BTreeMap<&'a str, &'a MetadataResponseTopic> {
     let usable = metadata.topics.iter().filter(|topic| !topic.is_internal && !topic.partitions.is_empty());
     usable.filter_map(|topic| Some((topic.name.as_deref().filter(|name| selection.contains(name))?, topic))).collect()
+}
+
+/// Returns the lowest number of replicas, because a partition that is being reassigned has more.
+pub(crate) fn replication_factor(topic: &MetadataResponseTopic) -> usize {
+    topic.partitions.iter().map(|partition| partition.replica_nodes.len()).min().unwrap_or(1)
+}
+
+/// Returns the topics in the log directories of a cluster. Unlike Metadata, they include those that this user may not
+/// describe.
+pub(crate) fn stored_topics(cluster: &mut ClusterClient) -> Result<BTreeSet<String>, ClientError> {
+    let mut topics = BTreeSet::new();
+    for dirs in cluster.on_each_broker(|_, client| client.describe_log_dirs(None))?.into_values() {
+        topics.extend(dirs?.into_iter().flat_map(|dir| dir.topics).map(|topic| topic.name));
+    }
+    topics.retain(|topic| !is_broker_topic(topic));
+    Ok(topics)
 }
 
 /// Returns the value of `mirror.source` for a topic. Before Kafka 2.8, every topic has the same ID.
@@ -98,7 +118,9 @@ pub(crate) fn describe_topics(
         let topic = selected.get(name.as_str())?;
         let state = MirrorState::from_value(configs.get(MIRROR_STATE).map(String::as_str));
         let source = configs.remove(MIRROR_SOURCE).unwrap_or_default();
-        Some((name, TargetTopic { id: topic.topic_id, partition_count: topic.partitions.len(), state, source }))
+        let partition_count = topic.partitions.len();
+        let replication_factor = replication_factor(topic);
+        Some((name, TargetTopic { id: topic.topic_id, partition_count, replication_factor, state, source }))
     });
     Ok(described.collect())
 }
@@ -205,7 +227,7 @@ pub(crate) fn heartbeat(
 pub(crate) fn check_log_end(client: &mut Client, partition: &TopicPartition, end: i64) -> Result<(), ClientError> {
     let leader = describe_leaders(client, &[(partition, &())])?.remove(partition).transpose()?;
     let is_at_end = leader.is_some_and(|leader| leader.log_end_offset == end);
-    retry_unless(is_at_end, partition, "the end of the log is not committed")
+    retry_unless(is_at_end, partition, END_NOT_COMMITTED)
 }
 
 /// Returns an error that the client retries, unless `condition` holds.

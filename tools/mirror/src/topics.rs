@@ -1,6 +1,6 @@
 //! Creates the mirrored topics, and keeps their partition counts and configs equal to those of their sources.
 //!
-//! A topic's records are copied only after its configs, so the target's default retention never applies to them.
+//! Only the configs that are set on a topic are copied. Defaults stay defaults, and `check` reports those that differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,26 +11,16 @@ use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use crate::position::CopyError;
 use crate::progress::{SharedState, TopicIds};
-use crate::target::{TargetTopic, describe_topics, selected_topics, source_identity};
+use crate::target::{self, TargetTopic, describe_topics, selected_topics, source_identity};
 use crate::{Clusters, TopicSelection};
 
-/// The configs that decide which records a topic accepts and keeps. They are copied even if the source has them from
-/// its brokers' defaults.
-const EFFECTIVE_KEYS: [&str; 11] = [
-    "cleanup.policy",
-    "compression.type",
-    "delete.retention.ms",
-    "max.compaction.lag.ms",
-    "max.message.bytes",
-    "message.timestamp.after.max.ms",
-    "message.timestamp.before.max.ms",
-    "message.timestamp.type",
-    "min.compaction.lag.ms",
-    "retention.bytes",
-    "retention.ms",
-];
+const CLEANUP_POLICY: &str = "cleanup.policy";
 
-type Configs = BTreeMap<String, String>;
+/// The times for which compaction keeps tombstones and earlier values.
+const COMPACTION_DELAYS: [&str; 2] = ["delete.retention.ms", "min.compaction.lag.ms"];
+const COMPACTION_KEYS: [&str; 3] = [CLEANUP_POLICY, COMPACTION_DELAYS[0], COMPACTION_DELAYS[1]];
+
+pub(crate) type Configs = BTreeMap<String, String>;
 
 /// How new topics differ from their sources.
 #[derive(Clone, Debug, Default)]
@@ -63,13 +53,14 @@ pub(crate) struct TopicSync {
 /// The configs of the selected topics in one cluster.
 struct ClusterConfigs {
     overrides: BTreeMap<String, Result<Configs, ClientError>>,
+    /// Only the [`COMPACTION_KEYS`].
     effective: BTreeMap<String, Result<Configs, ClientError>>,
 }
 
 impl ClusterConfigs {
     fn describe(client: &mut Client, topics: &[&str]) -> Result<Self, ClientError> {
         let overrides = client.configs_of_each_topic(topics, None)?;
-        Ok(Self { overrides, effective: client.configs_of_each_topic(topics, Some(&EFFECTIVE_KEYS))? })
+        Ok(Self { overrides, effective: client.configs_of_each_topic(topics, Some(&COMPACTION_KEYS))? })
     }
 
     /// Returns `None` if the topic has been deleted, or if its configs are among the errors.
@@ -87,6 +78,25 @@ impl ClusterConfigs {
 struct DescribedConfigs<'a> {
     overrides: &'a Configs,
     effective: &'a Configs,
+}
+
+impl DescribedConfigs<'_> {
+    fn is_compacted(self) -> bool {
+        self.effective.get(CLEANUP_POLICY).is_some_and(|policy| policy.contains("compact"))
+    }
+
+    /// Returns a key whose default makes compaction remove records from this copy that its source keeps.
+    fn harmful_default(self, source: Self) -> Option<&'static str> {
+        let is_default = |key: &str| !self.overrides.contains_key(key) && !source.overrides.contains_key(key);
+        let delay = |configs: Self, key: &str| configs.effective.get(key).and_then(|value| value.parse::<u64>().ok());
+        if !self.is_compacted() {
+            None
+        } else if !source.is_compacted() && is_default(CLEANUP_POLICY) {
+            Some(CLEANUP_POLICY)
+        } else {
+            COMPACTION_DELAYS.into_iter().find(|key| is_default(key) && delay(self, key) < delay(source, key))
+        }
+    }
 }
 
 /// Makes one pass over the selected topics.
@@ -127,12 +137,6 @@ pub(crate) fn sync(
     }
     for (name, source) in sources {
         let original = originals.of(name);
-        let unsupported = original.iter().flat_map(|it| it.overrides).filter(|(key, value)| !is_supported(key, value));
-        sync.problems.extend(
-            unsupported.map(|(key, value)| {
-                format!("{key}={value} of {name} is not copied, because Sakia does not support it")
-            }),
-        );
         let identity = source_identity(&metadata, source);
         let Some(copy) = targets.get(name) else {
             let Some(original) = original else { continue };
@@ -153,14 +157,23 @@ pub(crate) fn sync(
             let message = format!("the source of {name} was deleted and created again");
             sync.topics.insert(name.to_owned(), stopped(copy, CopyError::Diverged(message)));
         } else if let Some((original, copied)) = original.zip(copies.of(name)) {
-            let changes = config_changes(original, copied, options);
+            let mut changes = config_changes(original.overrides, copied.overrides, options);
+            if !original.is_compacted() && changes.get(CLEANUP_POLICY) == Some(&None) {
+                // The target's default could compact the records that have been copied.
+                changes.remove(CLEANUP_POLICY);
+            }
             let updated = clusters.target.on_any_broker(|client| update(client, name, source, copy, &changes, shared));
             sync.has_changed |= updated.as_ref().is_ok_and(|has_changed| *has_changed);
             let leaders = source.partitions.iter().map(|partition| (partition.partition_index, partition.leader_id));
             let leaders =
                 leaders.filter(|(index, _)| usize::try_from(*index).is_ok_and(|it| it < copy.partition_count));
             let ids = TopicIds { source: source.topic_id, target: copy.id };
-            let error = updated.err().map(at_target);
+            let compaction_error = copied.harmful_default(original).map(|key| {
+                CopyError::Failed(format!(
+                    "the target's default {key} would remove records of {name} that the source keeps"
+                ))
+            });
+            let error = updated.err().map(at_target).or(compaction_error);
             sync.topics.insert(name.to_owned(), MirroredTopic { ids, leaders: leaders.collect(), error });
         } else {
             let cluster = if original.is_none() { "source" } else { "target" };
@@ -179,17 +192,17 @@ fn stopped(copy: &TargetTopic, error: CopyError) -> MirroredTopic {
 }
 
 /// Returns whether a config says where a topic is stored, which the target may not be able to follow.
-fn is_storage_key(key: &str) -> bool {
+pub(crate) fn is_storage_key(key: &str) -> bool {
     key.starts_with("remote.") || key.starts_with("local.retention.")
 }
 
 /// Returns whether a config refers to the brokers, racks or mirrors of the cluster that has it.
-fn is_local_key(key: &str) -> bool {
+pub(crate) fn is_local_key(key: &str) -> bool {
     key.starts_with("mirror.") || key.ends_with(".throttled.replicas") || key.ends_with(".racks")
 }
 
 /// Returns whether Sakia has this config, and accepts the value.
-fn is_supported(key: &str, value: &str) -> bool {
+pub(crate) fn is_supported(key: &str, value: &str) -> bool {
     let overrides = Configs::from([(key.to_owned(), value.to_owned())]);
     TopicConfig::default().with_committed_overrides(&overrides).1.is_empty()
 }
@@ -206,8 +219,7 @@ fn create(
     let replication_factor = match options.replication_factor {
         Some(factor) => factor,
         None => {
-            // A partition that is being reassigned has more replicas.
-            let replicas = source.partitions.iter().map(|partition| partition.replica_nodes.len()).min().unwrap_or(1);
+            let replicas = target::replication_factor(source);
             i16::try_from(replicas.min(client.describe_cluster()?.brokers.len()).max(1)).unwrap_or(1)
         }
     };
@@ -241,26 +253,18 @@ fn create(
 }
 
 /// Returns the new values of the copy's configs, with `None` for those that return to their default.
-fn config_changes(
-    source: DescribedConfigs<'_>,
-    copy: DescribedConfigs<'_>,
-    options: &TopicOptions,
-) -> BTreeMap<String, Option<String>> {
+fn config_changes(source: &Configs, copy: &Configs, options: &TopicOptions) -> BTreeMap<String, Option<String>> {
     let is_synced = |key: &&String| !is_local_key(key) && !is_storage_key(key) && !options.configs.contains_key(*key);
-    let keys = source.overrides.keys().chain(source.effective.keys()).chain(copy.overrides.keys());
-    let changes = keys.filter(is_synced).filter_map(|key| {
-        let (wanted, current) = match (source.overrides.get(key), source.effective.get(key)) {
-            (None, Some(default)) => (Some(default), copy.effective.get(key)),
-            (overridden, _) => (overridden, copy.overrides.get(key)),
-        };
+    let changes = source.keys().chain(copy.keys()).filter(is_synced).filter_map(|key| {
+        let wanted = source.get(key);
         let is_possible = wanted.is_none_or(|value| is_supported(key, value));
-        (!is_same_value(wanted, current) && is_possible).then(|| (key.clone(), wanted.cloned()))
+        (!is_same_value(wanted, copy.get(key)) && is_possible).then(|| (key.clone(), wanted.cloned()))
     });
     changes.collect()
 }
 
 /// Compares config values. Brokers differ in the order in which they list the policies of `cleanup.policy`.
-fn is_same_value(a: Option<&String>, b: Option<&String>) -> bool {
+pub(crate) fn is_same_value(a: Option<&String>, b: Option<&String>) -> bool {
     let items = |value: &String| BTreeSet::from_iter(value.split(',').map(|item| item.trim().to_owned()));
     a.map(items) == b.map(items)
 }
@@ -275,7 +279,7 @@ fn update(
     shared: &SharedState,
 ) -> Result<bool, ClientError> {
     if !changes.is_empty() {
-        client.alter_topic_configs(name, changes)?;
+        client.alter_topic_configs(&[name], changes)?;
         let values = changes.iter().map(|(key, value)| format!("{key}={}", value.as_deref().unwrap_or("(default)")));
         shared.log(format!("changed {name}: {}", Vec::from_iter(values).join(" ")));
     }
@@ -301,38 +305,35 @@ mod tests {
         pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
-    /// Each cluster is given as its overrides and its effective values.
-    fn changes(source: [&str; 2], copy: [&str; 2], fixed: &str) -> Vec<String> {
-        let [source, copy] = [source, copy].map(|texts| texts.map(configs));
-        let changes = config_changes(
-            DescribedConfigs { overrides: &source[0], effective: &source[1] },
-            DescribedConfigs { overrides: &copy[0], effective: &copy[1] },
-            &TopicOptions { replication_factor: None, configs: configs(fixed) },
-        );
+    fn changes(source: &str, copy: &str, fixed: &str) -> Vec<String> {
+        let options = TopicOptions { replication_factor: None, configs: configs(fixed) };
+        let changes = config_changes(&configs(source), &configs(copy), &options);
         changes.into_iter().map(|(key, value)| format!("{key}={}", value.unwrap_or_default())).collect()
     }
 
     #[test]
-    fn default_of_the_source_is_copied_only_if_the_target_differs() {
-        assert_eq!(changes(["", "retention.ms=-1"], ["", "retention.ms=5"], ""), ["retention.ms=-1"]);
-        assert!(changes(["", "retention.ms=5"], ["", "retention.ms=5"], "").is_empty());
-        assert!(changes(["", "retention.ms=-1"], ["retention.ms=-1", "retention.ms=-1"], "").is_empty());
+    fn default_that_compacts_more_than_the_source_is_harmful() {
+        let harmful = |source: &str, copy: &str, overrides: &str| {
+            let [source, copy, overrides, none] = [source, copy, overrides, ""].map(configs);
+            let source = DescribedConfigs { overrides: &none, effective: &source };
+            DescribedConfigs { overrides: &overrides, effective: &copy }.harmful_default(source)
+        };
+        let [short, long] = [1, 9].map(|ms| format!("cleanup.policy=compact delete.retention.ms={ms}"));
+        assert_eq!(harmful("cleanup.policy=delete", &short, ""), Some("cleanup.policy"));
+        assert_eq!(harmful(&long, &short, ""), Some("delete.retention.ms"));
+        assert_eq!([harmful(&short, &long, ""), harmful(&long, &short, &short), harmful(&long, "", "")], [None; 3]);
     }
 
     #[test]
     fn overrides_are_set_and_removed() {
-        let changed = changes(
-            ["segment.ms=7 cleanup.policy=delete,compact", ""],
-            ["flush.ms=1 cleanup.policy=compact,delete", ""],
-            "",
-        );
-        assert_eq!(changed, ["flush.ms=", "segment.ms=7"]);
+        let source = "segment.ms=7 cleanup.policy=delete,compact";
+        assert_eq!(changes(source, "flush.ms=1 cleanup.policy=compact,delete", ""), ["flush.ms=", "segment.ms=7"]);
     }
 
     #[test]
     fn configs_that_belong_to_one_cluster_or_are_unsupported_are_left_alone() {
         let source = "remote.storage.enable=true leader.replication.throttled.replicas=* vendor.key=1 segment.bytes=14 segment.ms=7";
         let copy = "mirror.state=mirroring remote.wal.ack=object preferred.leader.racks=a segment.ms=9";
-        assert!(changes([source, ""], [copy, ""], "segment.ms=9").is_empty());
+        assert!(changes(source, copy, "segment.ms=9").is_empty());
     }
 }

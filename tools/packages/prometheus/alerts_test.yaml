@@ -407,6 +407,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: sakia_mirror_stalled_partitions{job="sakia",instance="a"}
+        values: 1x99
+      - series: sakia_mirror_stalled_partitions{job="sakia-healthy",instance="a"}
+        values: 0x99
+    alert_rule_test:
+      - alertname: SakiaMirrorStalled
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: sakia, instance: a}
+            exp_annotations:
+              summary: a has mirrored partitions that are not being copied.
+              runbook: docs/operations/alerts.md#sakiamirrorstalled
+
+  - interval: 1m
+    input_series:
       - series: kafka_server_replicamanager_partitionswithlatetransactionscount{job="sakia",instance="a"}
         values: 1x99
       - series: kafka_server_replicamanager_partitionswithlatetransactionscount{job="sakia-healthy",instance="a"}

@@ -176,10 +176,10 @@ class Cluster:
         finally:
             switch_to("none")
 
-    def cli(self, *args):
-        """Runs `sakia ARGS --json` and returns the parsed output. Raises `CommandError` if the command fails."""
+    def cli(self, *args, exit_codes=(0,)):
+        """Runs `sakia ARGS --json` and returns the parsed output. Raises `CommandError` for any other exit code."""
         result = run_binary("sakia", *args, "--json", variables=self.variables, wrapper=self.sandbox.wrapper)
-        if result.returncode != 0:
+        if result.returncode not in exit_codes:
             raise CommandError(f"sakia {' '.join(map(str, args))}: {(result.stderr + result.stdout).strip()}")
         return json.loads(result.stdout)
 

@@ -3,8 +3,9 @@
 import signal
 import subprocess
 
+from support.downloads import maven_jars
 from support.environment import child_environment
-from support.java_tools import JAVA, JAVA_VARIABLES, require_kafka_jars
+from support.java_tools import JAVA, JAVA_VARIABLES, JVM, require_kafka_jars
 from support.process import START_TIMEOUT
 from support.protocol.client import Connection
 from support.wait import wait_for
@@ -44,6 +45,31 @@ class KafkaBroker:
         command = [*JAVA, "-Xmx1g", *java_options, "kafka.Kafka", properties]
         self.process = sandbox.spawn(f"kafka-{port}", command, JAVA_VARIABLES)
         _wait_until_ready(self.process, self.address, START_TIMEOUT)
+
+
+class ZooKeeperKafka:
+    """One broker with ID 1 of an old Apache Kafka, such as 2.8, and its ZooKeeper. The sandbox stops both."""
+
+    def __init__(self, sandbox, version, config):
+        java = [*JVM, "-cp", f"{maven_jars(f'kafka-{version}')}/*"]
+        port = sandbox.reserve_ports()
+        self.address = f"127.0.0.1:{port}"
+        zookeeper = {"clientPortAddress": "127.0.0.1", "clientPort": port + 1, "admin.enableServer": "false"}
+        properties = sandbox.write_properties("zookeeper", zookeeper | {"dataDir": sandbox.path / "zookeeper"})
+        server = "org.apache.zookeeper.server.ZooKeeperServerMain"
+        sandbox.spawn("zookeeper", [*java, server, properties], JAVA_VARIABLES)
+        config = {
+            "broker.id": 1,
+            "listeners": f"PLAINTEXT://{self.address}",
+            "zookeeper.connect": f"127.0.0.1:{port + 1}",
+            "log.dirs": sandbox.path / f"kafka-{port}",
+            "log.cleaner.dedupe.buffer.size": 2 << 20,
+            **COORDINATOR_CONFIG,
+            **config,
+        }
+        properties = sandbox.write_properties(f"kafka-{port}", config)
+        process = sandbox.spawn(f"kafka-{port}", [*java, "kafka.Kafka", properties], JAVA_VARIABLES)
+        _wait_until_ready(process, self.address, START_TIMEOUT)
 
 
 class KafkaCluster:
@@ -102,7 +128,7 @@ def _wait_until_ready(process, address, timeout):
     def is_ready():
         process.assert_running()
         with Connection(address) as client:
-            return client.metadata([], response_timeout=timeout)["brokers"]
+            return client.metadata([], version=9, response_timeout=timeout)["brokers"]
 
     wait_for("Apache Kafka to start", is_ready, timeout, OSError)
 

@@ -19,12 +19,19 @@ def start_mirror(sandbox, source, cluster, *args):
 
 def mirror_status(cluster, *args):
     """Returns the status of each mirrored topic by name."""
-    return {topic["topic"]: topic for topic in cluster.admin("mirror", "status", *args)["topics"]}
+    status = cluster.cli("mirror", "status", *args, "-b", cluster.bootstrap, exit_codes=(0, 3))
+    return {topic["topic"]: topic for topic in status["topics"]}
+
+
+def mirror_findings(cluster, source, *args):
+    """Returns the findings of `sakia mirror check` by ID."""
+    checked = cluster.cli("mirror", "check", *args, "--source", source, "-b", cluster.bootstrap, exit_codes=(0, 3))
+    return {finding["id"]: finding for finding in checked["findings"]}
 
 
 def wait_until_copied(cluster, source, topics):
     def is_copied():
-        status = mirror_status(cluster, "--source", source)
+        status = mirror_status(cluster, *topics, "--source", source)
         return all(name in status and status[name]["lag"] == {"value": 0, "is_partial": False} for name in topics)
 
     wait_for(f"the mirror to copy {topics}", is_copied, TIMEOUT, CommandError)

@@ -139,6 +139,11 @@ impl UpdateMode {
 }
 
 impl ConfigKey {
+    /// Returns whether this broker key can be set as a cluster default, without a restart.
+    pub fn is_cluster_wide(&self) -> bool {
+        self.update_mode == UpdateMode::ClusterWide
+    }
+
     const fn if_set(self, other_key: &'static str, default: &'static str) -> Self {
         Self { default_if_set: Some((other_key, default)), ..self }
     }

@@ -20,8 +20,7 @@ const fn store(name: &'static str, kind: ConfigType, default: &'static str, text
     listener(name, kind, default, text).per_broker()
 }
 
-const STORE_TYPE: &str = "`PEM` or `PKCS12`. The contents of the file decide. With Kafka's default, `JKS`, both are \
-                          read too, but a file in the JKS format is rejected.";
+const STORE_TYPE: &str = "`JKS`, `PKCS12` or `PEM`. The contents of the file decide.";
 const BUILT_IN_CLASS: &str = "Only the names of Kafka's own classes for the supported mechanisms are accepted.";
 
 pub(super) const SECURITY_KEYS: &[ConfigKey] = &[
@@ -30,7 +29,7 @@ pub(super) const SECURITY_KEYS: &[ConfigKey] = &[
         "ssl.keystore.location",
         String,
         "",
-        "The PEM or PKCS12 file with the private key and the certificate chain of a TLS listener. The node also \
+        "The file with the private key and the certificate chain of a TLS listener. The node also \
          presents this certificate when it connects to that listener of other nodes.",
     ),
     store("ssl.keystore.type", String, "JKS", STORE_TYPE),
@@ -42,7 +41,7 @@ pub(super) const SECURITY_KEYS: &[ConfigKey] = &[
         "ssl.truststore.location",
         String,
         "",
-        "The PEM or PKCS12 file with the trusted certificates. Without a truststore, outgoing connections trust the \
+        "The file with the trusted certificates. Without a truststore, outgoing connections trust the \
          certificates of the operating system. `ssl.client.auth` requires a truststore.",
     ),
     store("ssl.truststore.type", String, "JKS", STORE_TYPE),

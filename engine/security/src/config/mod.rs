@@ -124,7 +124,7 @@ pub struct TlsConfig {
 /// Where a keystore or truststore is.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreSource {
-    /// `ssl.keystore.location` or `ssl.truststore.location`. The contents show whether the file is PEM or PKCS12.
+    /// `ssl.keystore.location` or `ssl.truststore.location`. The contents show the format of the file.
     File { path: PathBuf, password: Option<Secret> },
     /// PEM text: `ssl.keystore.key` followed by `ssl.keystore.certificate.chain`, or `ssl.truststore.certificates`.
     Pem(Secret),

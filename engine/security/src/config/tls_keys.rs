@@ -44,7 +44,10 @@ pub(super) fn read_server(scope: &Scope<'_>, client_auth_scope: &Scope<'_>) -> T
     let principal_mapping_rules = scope.text("ssl.principal.mapping.rules").unwrap_or_default().to_owned();
     let config = TlsConfig { client_auth, principal_mapping_rules, ..read_client(scope) };
     if config.keystore.is_none() {
-        scope.reject(KEYSTORE, "must be set: a TLS listener needs a PEM or PKCS12 file with its key and certificate");
+        scope.reject(
+            KEYSTORE,
+            "must be set: a TLS listener needs a PEM, PKCS12 or JKS file with its key and certificate",
+        );
     }
     if client_auth != ClientAuth::None && config.truststore.is_none() {
         let problem = "must be set: without it, ssl.client.auth would accept the certificates of every public CA";
@@ -80,9 +83,8 @@ pub(super) fn add_librdkafka_stores(scope: &Scope<'_>, config: &mut TlsConfig) {
 /// Reads the store whose keys start with `store`. `pem` is its text, if the properties contain it.
 fn read_store(scope: &Scope<'_>, store: &str, pem: Option<Secret>) -> Option<StoreSource> {
     let [kind, location, password] = ["type", "location", "password"].map(|suffix| format!("{store}.{suffix}"));
-    // JKS is Kafka's default type, with which Java also reads PKCS12. Only the contents of the file can rule it out.
     if !["JKS", "PKCS12", "PEM"].contains(&scope.text(&kind).unwrap_or("JKS").to_ascii_uppercase().as_str()) {
-        scope.reject(&kind, "must be PEM or PKCS12");
+        scope.reject(&kind, "must be PEM, PKCS12 or JKS");
     }
     match (scope.text(&location), scope.secret(&password), pem) {
         (Some(path), password, pem) => {

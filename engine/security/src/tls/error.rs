@@ -34,13 +34,13 @@ pub enum TlsConfigError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(
-        "the {format} format is not supported; convert the store to PKCS12 with: keytool -importkeystore -srckeystore \
-         {path} -srcstoretype {format} -destkeystore {converted} -deststoretype PKCS12"
+        "the JCEKS format is not supported; convert the store to PKCS12 with: keytool -importkeystore -srckeystore \
+         {path} -srcstoretype JCEKS -destkeystore {converted} -deststoretype PKCS12"
     )]
-    JavaFormat { format: &'static str, path: String, converted: String },
-    #[error("it is not in PEM or PKCS12 format, or it is corrupt")]
+    Jceks { path: String, converted: String },
+    #[error("it is not in PEM, PKCS12 or JKS format, or it is corrupt")]
     Malformed,
-    /// The integrity check of a PKCS12 store failed.
+    /// The integrity check of a PKCS12 or JKS store failed.
     #[error("the password is wrong or missing; check ssl.keystore.password or ssl.truststore.password")]
     WrongStorePassword,
     /// A PKCS12 store could not be decrypted although its password is right.

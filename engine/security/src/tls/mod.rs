@@ -10,6 +10,7 @@ mod der;
 mod endpoint;
 mod error;
 mod handshake;
+mod jks;
 mod principal_mapper;
 mod stores;
 #[cfg(test)]

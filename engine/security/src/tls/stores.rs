@@ -16,6 +16,7 @@ use x509_parser::oid_registry::OID_KEY_TYPE_EC_PUBLIC_KEY;
 
 use super::der::{self, BIT_STRING, EXPLICIT, INTEGER, OBJECT_IDENTIFIER, OCTET_STRING, SEQUENCE};
 use super::error::{StoreError, TlsConfigError, format_date};
+use super::jks::{self, JksEntry};
 use crate::Secret;
 use crate::config::{StoreSource, TlsConfig};
 
@@ -134,18 +135,18 @@ enum Store {
     /// The label and the decoded content of each block.
     Pem(Vec<(String, Vec<u8>)>),
     Pkcs12(Pkcs12Archive),
+    Jks(Vec<JksEntry>),
 }
 
 impl Store {
     fn from_file(path: &Path, content: &[u8], password: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
-        let java_format = |format| {
-            let extension = if path.with_extension("p12") == path { "converted.p12" } else { "p12" };
-            let converted = path.with_extension(extension).display().to_string();
-            StoreError::JavaFormat { format, path: path.display().to_string(), converted }
-        };
         match content {
-            [0xfe, 0xed, 0xfe, 0xed, ..] => Err(java_format("JKS")),
-            [0xce, 0xce, 0xce, 0xce, ..] => Err(java_format("JCEKS")),
+            _ if content.starts_with(&jks::MAGIC) => jks::parse(content, password).map(Self::Jks),
+            [0xce, 0xce, 0xce, 0xce, ..] => {
+                let extension = if path.with_extension("p12") == path { "converted.p12" } else { "p12" };
+                let converted = path.with_extension(extension).display().to_string();
+                Err(StoreError::Jceks { path: path.display().to_string(), converted })
+            }
             [SEQUENCE, 0x80..=0x84, ..] => match Pkcs12Archive::from_pkcs12(content, password) {
                 Ok(archive) => Ok(Self::Pkcs12(archive)),
                 Err(p12_keystore::error::Error::MacError(_)) => Err(StoreError::WrongStorePassword),
@@ -197,6 +198,8 @@ impl Store {
                 skipped.extend(others.map(|bag| SkippedEntry { name: bag.cert.subject().to_owned(), reason }));
                 trusted.iter().map(|bag| CertificateDer::from(bag.cert.as_der().to_vec())).collect()
             }
+            // As in Java, only the first certificate of a key's chain is trusted.
+            Self::Jks(entries) => entries.into_iter().filter_map(|it| it.certificates.into_iter().next()).collect(),
         };
         for certificate in &certificates {
             parse(certificate)?;
@@ -238,6 +241,11 @@ impl Store {
                 }
                 let chain = chain.into_iter().map(|it| CertificateDer::from(it.as_der().to_vec())).collect();
                 Ok((chain, PrivateKeyDer::Pkcs8(key.key.as_der().to_vec().into())))
+            }
+            Self::Jks(entries) => {
+                let found = entries.into_iter().find_map(|entry| Some((entry.encrypted_key?, entry.certificates)));
+                let (key, chain) = found.ok_or(StoreError::NoKey)?;
+                Ok((chain, PrivateKeyDer::Pkcs8(jks::decrypt_key(&key, key_password)?.into())))
             }
         }
     }

@@ -233,11 +233,11 @@ fn unusable_settings_say_what_is_wrong() {
     let keystore = Some(StoreSource::File { path: "/etc/node.jks".into(), password: None });
     let file = |content: &[u8]| error(TlsConfig { keystore: keystore.clone(), ..server.clone() }, content);
     assert_contains(
-        &file(&[0xfe, 0xed, 0xfe, 0xed, 0]),
-        "keytool -importkeystore -srckeystore /etc/node.jks -srcstoretype JKS -destkeystore /etc/node.p12",
+        &file(&[0xce, 0xce, 0xce, 0xce, 0]),
+        "keytool -importkeystore -srckeystore /etc/node.jks -srcstoretype JCEKS -destkeystore /etc/node.p12",
     );
-    assert_contains(&file(b""), "not in PEM or PKCS12 format");
-    assert_contains(&file(&ca.certificate), "not in PEM or PKCS12 format");
+    assert_contains(&file(b""), "not in PEM, PKCS12 or JKS format");
+    assert_contains(&file(&ca.certificate), "not in PEM, PKCS12 or JKS format");
     assert_contains(&file(ca.certificate_pem().as_bytes()), "no private key");
     assert_contains(&file(ca.key.serialize_pem().as_bytes()), "no certificate");
     let other = ca.issue(params("other", &[]));

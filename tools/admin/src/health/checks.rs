@@ -95,6 +95,12 @@ pub const TIERED_LOG_GAPS: Check = Check {
     message: "Partitions have tiered offsets that are in no known remote segment, and consumers cannot read them",
     fix: "Leaders look for the segments in the store. If this persists, run `sakia tier repair`.",
 };
+pub const STALLED_MIRRORS: Check = Check {
+    id: "stalled_mirrors",
+    severity: Degraded,
+    message: "Mirrored partitions are not being copied, so their source may delete records before they arrive",
+    fix: "`sakia mirror status` shows the reason. Start `sakia mirror run` if it has stopped.",
+};
 pub const LOST_WAL_OBJECTS: Check = Check {
     id: "lost_wal_objects",
     severity: Unhealthy,

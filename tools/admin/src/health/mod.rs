@@ -45,6 +45,7 @@ const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
 const RECOVERY_BLOCKED: &str = "sakia_wal_recovery_blocked";
 const BACKFILL_BLOCKED: &str = "sakia_wal_backfill_blocked";
 const SINGLE_ZONE: &str = "sakia_wal_single_zone_acknowledgement";
+const STALLED_MIRRORS: &str = "sakia_mirror_stalled_partitions";
 const LIMIT_USAGE: &str = "sakia_limit_usage_ratio";
 
 /// A voter that has not been in sync with the active controller for longer than this is reported.
@@ -77,6 +78,7 @@ pub const METRICS: &[&str] = &[
     RECOVERY_BLOCKED,
     BACKFILL_BLOCKED,
     SINGLE_ZONE,
+    STALLED_MIRRORS,
     LIMIT_USAGE,
 ];
 
@@ -252,6 +254,7 @@ impl Health {
                 RECOVERY_BLOCKED => self.add(checks::LOST_WAL_OBJECTS, partition()),
                 BACKFILL_BLOCKED => self.add(checks::BLOCKED_BACKFILLS, partition()),
                 SINGLE_ZONE => self.add(checks::SINGLE_ZONE_ACKNOWLEDGEMENT, broker()),
+                STALLED_MIRRORS => self.add(checks::STALLED_MIRRORS, counted()),
                 LATE_TRANSACTIONS => self.add(checks::HANGING_TRANSACTIONS, counted()),
                 FULL_LOG_DIRS => self.add(checks::NO_SPACE, counted()),
                 STALLED => self.add(checks::STALLED_BROKERS, broker()),

@@ -1,9 +1,12 @@
 //! `sakia mirror`: copies topics from another cluster at the same offsets. The crate `sakia-mirror` does the work.
 
+mod check;
 mod promote;
 mod run;
 mod status;
+mod unfence;
 
+use std::fmt::Display;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -12,11 +15,21 @@ use sakia_mirror::{NamePattern, TopicSelection};
 
 use crate::connection::explicit_bootstrap;
 use crate::error::CliError;
+use crate::output::printable;
 
 const SOURCE_HEADING: &str = "Source cluster";
 
+/// The number of names or problems that a message lists.
+const LISTED_MAX: usize = 20;
+
+/// The exit code of a command that has worked, and has found a problem.
+const PROBLEM_EXIT_CODE: u8 = 3;
+
 #[derive(Subcommand)]
 pub enum MirrorCommand {
+    /// List what a mirror would not copy, and what would behave differently
+    #[command(after_help = check::EXAMPLES)]
+    Check(check::CheckArgs),
     /// Copy topics, configs, ACLs and committed offsets from another cluster until stopped
     #[command(after_help = run::EXAMPLES)]
     Run(run::RunArgs),
@@ -26,10 +39,15 @@ pub enum MirrorCommand {
     /// Wait until mirrored topics are complete, and make them writable
     #[command(after_help = promote::EXAMPLES)]
     Promote(promote::PromoteArgs),
+    /// Let producers write again to topics that `promote --fence-source` has fenced
+    #[command(after_help = unfence::EXAMPLES)]
+    Unfence(unfence::UnfenceArgs),
 }
 
 pub(crate) fn run(command: &MirrorCommand) -> Result<(), CliError> {
     match command {
+        MirrorCommand::Check(args) => check::run(args),
+        MirrorCommand::Unfence(args) => unfence::run(args),
         MirrorCommand::Run(args) => run::run(args),
         MirrorCommand::Status(args) => status::run(args),
         MirrorCommand::Promote(args) => promote::run(args),
@@ -72,6 +90,10 @@ struct SourceArgs {
 impl SourceArgs {
     const MISSING: &str = "name the source cluster with --source, or with --source-config or --source-profile";
 
+    fn required_bootstrap(&self) -> Result<Bootstrap, CliError> {
+        self.bootstrap()?.ok_or_else(|| CliError::invalid(Self::MISSING))
+    }
+
     /// Returns `None` if none of the arguments is given.
     fn bootstrap(&self) -> Result<Option<Bootstrap>, CliError> {
         if self.source.is_empty() && self.source_config.is_none() && self.source_profile.is_none() {
@@ -84,4 +106,12 @@ impl SourceArgs {
         }
         Ok(Some(bootstrap))
     }
+}
+
+/// Joins the first items, and counts the others.
+fn abbreviate(items: impl IntoIterator<Item: Display, IntoIter: ExactSizeIterator>, separator: &str) -> String {
+    let items = items.into_iter();
+    let omitted = items.len().saturating_sub(LISTED_MAX);
+    let listed = items.take(LISTED_MAX).map(|item| printable(&item.to_string()));
+    Vec::from_iter(listed.chain((omitted > 0).then(|| format!("and {omitted} more")))).join(separator)
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, value_parser};
 use sakia_admin::format;
 use sakia_admin::mirror::MirrorCondition;
-use sakia_mirror::{CopiedGroups, MirrorError, NamePattern, Promotion, Readiness};
+use sakia_mirror::{CopiedGroups, Finding, MirrorError, NamePattern, Promotion, Readiness};
 use serde_json::json;
 
-use super::{SourceArgs, TopicArgs};
+use super::{SourceArgs, TopicArgs, abbreviate, check};
 use crate::connection::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{print, printable};
+use crate::output::print;
 use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 
@@ -24,11 +24,11 @@ Examples:
   # Move two topics.
   sakia mirror promote orders payments --source kafka-1:9092 -b sakia-1:9092
 
+  # Make sure that no forgotten producer writes to the source afterwards.
+  sakia mirror promote orders --fence-source --source kafka-1:9092 -b sakia-1:9092
+
   # Take over from a cluster that is lost, with the records that have arrived.
   sakia mirror promote --all --force -b sakia-1:9092";
-
-/// The number of names or problems that a message lists.
-const LISTED_MAX: usize = 20;
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("selected").required(true).multiple(true).args(["names", "regex", "all"])))]
@@ -44,7 +44,13 @@ pub struct PromoteArgs {
     /// Seconds to wait for the missing records
     #[arg(long, default_value = "60", value_name = "SECONDS", value_parser = value_parser!(u64).range(..=86_400))]
     timeout: u64,
-    /// Promote even if records are missing, or without a source
+    /// First deny all writes to the topics in the source, with ACLs. `sakia mirror unfence` undoes that
+    #[arg(long)]
+    fence_source: bool,
+    /// Accept a finding of `sakia mirror check` that would lose records or widen access; may be repeated
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    accept: Vec<String>,
+    /// Promote despite all findings, even if records are missing, or without a source
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -58,7 +64,7 @@ pub struct PromoteArgs {
 pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
     let output = args.connection.output.format();
     let source = args.source.bootstrap()?;
-    if source.is_none() && !args.force {
+    if source.is_none() && (!args.force || args.fence_source) {
         return Err(CliError::invalid(format!("{}; if it is lost, pass --force", SourceArgs::MISSING)));
     }
     let mut promotion = Promotion::new(args.connection.bootstrap()?, args.topics.selection())?;
@@ -68,31 +74,21 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
     }
     let mut missing = BTreeSet::new();
     if let Some(Err(error)) = source.map(|source| promotion.connect(&source)) {
-        if !args.force {
-            return Err(CliError::failed(format!("nothing was promoted: {error}")));
+        if !args.force || args.fence_source {
+            return Err(not_promoted(error));
         }
         missing.insert(error.to_string());
     }
+    let findings = accepted_risks(&mut promotion, args)?;
+    eprint!("{}", check::describe(&findings, check::Detail::Abbreviated));
     let risk = if args.force { "even if records are missing" } else { "once they are complete" };
     args.confirm.confirm(&format!("Stop mirroring {} for good, {risk}?", abbreviate(&topics, ", ")))?;
 
-    let progress = Progress::new(output, "waiting for the mirror", Unit::None, None);
-    let timeout = Duration::from_secs(args.timeout);
-    let readiness = promotion.wait_until_copied(timeout, |it| progress.set_message(format!("lag {}", it.lag)));
-    drop(progress);
-    if !readiness.missing.is_empty() && !args.force {
-        let advice = if readiness.lag > 0 { lag_advice(args) } else { "" };
-        let reasons = abbreviate(&readiness.missing, "\n  ");
-        return Err(CliError::failed(format!("nothing was promoted, because:\n  {reasons}{advice}")));
-    }
-    let copied = match promotion.copy_offsets(&readiness, &args.groups) {
-        Ok(copied) => copied,
-        Err(error) if !args.force => return Err(CliError::failed(format!("nothing was promoted: {error}"))),
-        Err(error) => {
-            missing.insert(error.to_string());
-            CopiedGroups::default()
-        }
-    };
+    let prepared = prepare(&mut promotion, args, &mut missing);
+    let (readiness, copied) = prepared.map_err(|error| match promotion.unfence_source() {
+        Ok(()) => error,
+        Err(cause) => CliError::failed(format!("{error}\nRun `sakia mirror unfence`, which has failed here: {cause}")),
+    })?;
     missing.extend(readiness.missing.iter().cloned());
     let arrived = promotion.fence().map_err(|error| interrupted(&error, &missing))?;
     missing.extend(arrived);
@@ -107,12 +103,60 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         "topics_not_mirrored": readiness.unmirrored,
         "abort_markers": markers,
         "missing": missing,
+        "accepted": findings,
     });
     print(output, &value, || describe(&topics, &copied, markers, &readiness, &missing))?;
     if !missing.is_empty() && !args.force {
         return Err(CliError::failed("the topics were promoted, but the source changed or failed meanwhile"));
     }
     Ok(())
+}
+
+/// Runs the steps that can be undone. With `--force`, a failure to copy the offsets is added to `missing`.
+fn prepare(
+    promotion: &mut Promotion,
+    args: &PromoteArgs,
+    missing: &mut BTreeSet<String>,
+) -> Result<(Readiness, CopiedGroups), CliError> {
+    if args.fence_source {
+        promotion.fence_source().map_err(not_promoted)?;
+    }
+    let progress = Progress::new(args.connection.output.format(), "waiting for the mirror", Unit::None, None);
+    let timeout = Duration::from_secs(args.timeout);
+    let readiness = promotion.wait_until_copied(timeout, |it| progress.set_message(format!("lag {}", it.lag)));
+    drop(progress);
+    if !readiness.missing.is_empty() && !args.force {
+        let advice = if readiness.lag > 0 { lag_advice(args) } else { "" };
+        let reasons = abbreviate(&readiness.missing, "\n  ");
+        return Err(CliError::failed(format!("nothing was promoted, because:\n  {reasons}{advice}")));
+    }
+    if !args.force {
+        // A config or an ACL may have changed during the wait.
+        accepted_risks(promotion, args)?;
+    }
+    match promotion.copy_offsets(&readiness, &args.groups) {
+        Ok(copied) => Ok((readiness, copied)),
+        Err(error) if !args.force => Err(not_promoted(error)),
+        Err(error) => {
+            missing.insert(error.to_string());
+            Ok((readiness, CopiedGroups::default()))
+        }
+    }
+}
+
+/// Returns the findings that would lose records or widen access, or fails if the arguments do not accept them all.
+fn accepted_risks(promotion: &mut Promotion, args: &PromoteArgs) -> Result<Vec<Finding>, CliError> {
+    let mut findings = promotion.risks();
+    if args.force || findings.iter().all(|finding| args.accept.contains(&finding.id)) {
+        return Ok(findings);
+    }
+    findings.retain(|finding| !args.accept.contains(&finding.id));
+    let list = check::describe(&findings, check::Detail::Abbreviated);
+    Err(not_promoted(format!("resolve these findings, or pass --accept ID for each\n\n{}", list.trim_end())))
+}
+
+fn not_promoted(reason: impl Display) -> CliError {
+    CliError::failed(format!("nothing was promoted: {reason}"))
 }
 
 /// Returns the error for a promotion that has stopped halfway, with the records that are missing. The next attempt may
@@ -167,12 +211,4 @@ fn describe(
         lines.push(format!("{label}:\n  {}", abbreviate(items, "\n  ")));
     }
     lines.join("\n") + "\n"
-}
-
-/// Joins the first items, and counts the others.
-fn abbreviate(items: impl IntoIterator<Item: Display, IntoIter: ExactSizeIterator>, separator: &str) -> String {
-    let items = items.into_iter();
-    let omitted = items.len().saturating_sub(LISTED_MAX);
-    let listed = items.take(LISTED_MAX).map(|item| printable(&item.to_string()));
-    Vec::from_iter(listed.chain((omitted > 0).then(|| format!("and {omitted} more")))).join(separator)
 }

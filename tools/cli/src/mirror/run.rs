@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use clap::{Args, value_parser};
 use sakia_admin::format;
 use sakia_config::{TOPIC_KEYS, find_key};
-use sakia_mirror::{Mirror, MirrorConfig, MirrorSummary, NamePattern, Share, TopicOptions};
+use sakia_mirror::{Mirror, MirrorConfig, MirrorScope, MirrorSummary, NamePattern, Share, TopicOptions};
 use serde_json::json;
 
-use super::{SourceArgs, TopicArgs};
+use super::{SourceArgs, TopicArgs, check};
 use crate::connection::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{print_event, printable};
@@ -35,6 +35,22 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Args)]
 pub struct RunArgs {
     #[command(flatten)]
+    copy: CopyArgs,
+    /// Copy only this share of the partitions, such as 2/3 in the second of three processes
+    #[arg(long, default_value = "1/1", value_name = "NUMBER/COUNT")]
+    share: Share,
+    /// Threads that copy from each broker of the source
+    #[arg(long, default_value = "2", value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
+    fetchers: u32,
+    /// Seconds between two comparisons of the topics, ACLs and committed offsets
+    #[arg(long, default_value = "5", value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=3600))]
+    sync_interval: u64,
+}
+
+/// The arguments that say what is copied, which `check` takes too.
+#[derive(Args)]
+pub(super) struct CopyArgs {
+    #[command(flatten)]
     topics: TopicArgs,
     /// Copy the committed offsets of the groups whose whole name matches a regular expression
     #[arg(long, default_value = ".*", value_name = "REGEX")]
@@ -48,23 +64,14 @@ pub struct RunArgs {
     /// Config to set on new topics instead of copying it; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     config: Vec<String>,
-    /// Copy only this share of the partitions, such as 2/3 in the second of three processes
-    #[arg(long, default_value = "1/1", value_name = "NUMBER/COUNT")]
-    share: Share,
-    /// Threads that copy from each broker of the source
-    #[arg(long, default_value = "2", value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
-    fetchers: u32,
-    /// Seconds between two comparisons of the topics, ACLs and committed offsets
-    #[arg(long, default_value = "5", value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=3600))]
-    sync_interval: u64,
     #[command(flatten)]
     source: SourceArgs,
     #[command(flatten)]
-    connection: ConnectionArgs,
+    pub(super) connection: ConnectionArgs,
 }
 
-impl RunArgs {
-    fn mirror_config(&self) -> Result<MirrorConfig, CliError> {
+impl CopyArgs {
+    pub(super) fn scope(&self) -> Result<MirrorScope, CliError> {
         let mut topic_options = TopicOptions { replication_factor: self.replication_factor, ..Default::default() };
         for text in &self.config {
             let (key, value) = properties::key_value("--config", text)?;
@@ -73,23 +80,31 @@ impl RunArgs {
             }
             topic_options.configs.insert(key.to_owned(), value.to_owned());
         }
-        Ok(MirrorConfig {
-            source: self.source.bootstrap()?.ok_or_else(|| CliError::invalid(SourceArgs::MISSING))?,
+        Ok(MirrorScope {
+            source: self.source.required_bootstrap()?,
             target: self.connection.bootstrap()?.clone(),
             topics: self.topics.selection(),
             topic_options,
             groups: self.groups.clone(),
             copies_acls: !self.no_acls,
-            share: self.share,
-            copiers_per_broker: self.fetchers,
-            sync_interval: Duration::from_secs(self.sync_interval),
         })
     }
 }
 
 pub(super) fn run(args: &RunArgs) -> Result<(), CliError> {
-    let output = args.connection.output.format();
-    let mut mirror = Mirror::start(args.mirror_config()?)?;
+    let output = args.copy.connection.output.format();
+    let scope = args.copy.scope()?;
+    let checked = sakia_mirror::check(&scope);
+    let sync_interval = Duration::from_secs(args.sync_interval);
+    let config = MirrorConfig { scope, share: args.share, copiers_per_broker: args.fetchers, sync_interval };
+    let mut mirror = Mirror::start(config)?;
+    match checked {
+        Ok(findings) => {
+            let text = check::describe(&findings, check::Detail::Abbreviated);
+            print_event(output, &json!({ "findings": findings }), &text)?;
+        }
+        Err(error) => eprintln!("warning: run `sakia mirror check`, which has failed here: {error}"),
+    }
     let (sender, signals) = mpsc::channel();
     stop::on_signal(sender, || ()).map_err(CliError::failed)?;
     let progress = Progress::new(output, "mirroring", Unit::Items, None);

@@ -4,17 +4,19 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use sakia_admin::format;
-use sakia_admin::mirror::TopicMirror;
+use sakia_admin::mirror::{MirrorCondition, TopicMirror};
+use sakia_mirror::LateWrites;
 use serde_json::json;
 
-use super::{SourceArgs, TopicArgs};
+use super::{PROBLEM_EXIT_CODE, SourceArgs, TopicArgs, abbreviate};
 use crate::connection::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{or_none, print, printable, row, table_with_numbers};
 
 pub(super) const EXAMPLES: &str = "\
 The lag is the number of offsets that remain to be copied. Without a source, it is what the mirror
-has last reported.
+has last reported. The exit code is 3 if a topic is not being copied, or if the source has received
+records after a promotion.
 
 Examples:
   sakia mirror status -b sakia-1:9092
@@ -35,8 +37,12 @@ pub struct StatusArgs {
 
 pub(super) fn run(args: &StatusArgs) -> Result<(), CliError> {
     let source = args.source.bootstrap()?;
-    let topics = sakia_mirror::status(args.connection.bootstrap()?, source.as_ref(), &args.topics.selection())?;
-    print(args.connection.output.format(), &json!({ "topics": topics }), || {
+    let target = args.connection.bootstrap()?;
+    let selection = args.topics.selection();
+    let topics = sakia_mirror::status(target, source.as_ref(), &selection)?;
+    let late_writes = source.map(|source| sakia_mirror::late_writes(&source, target, &selection));
+    let LateWrites { partitions: late_writes, error } = late_writes.transpose()?.unwrap_or_default();
+    print(args.connection.output.format(), &json!({ "topics": topics, "late_writes": late_writes }), || {
         if topics.is_empty() {
             return "no selected topic is mirrored\n".to_owned();
         }
@@ -44,7 +50,19 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), CliError> {
         let errors = topics.iter().flat_map(|topic| &topic.partitions).filter_map(|it| it.error.as_deref());
         text.extend(BTreeSet::from_iter(errors).into_iter().map(|error| format!("error: {}\n", printable(error))));
         text
-    })
+    })?;
+    let stalled = topics.iter().filter(|topic| topic.condition != MirrorCondition::Copying);
+    let problems = [
+        ("these topics are not being copied", Vec::from_iter(stalled.map(|topic| topic.topic.clone()))),
+        ("these partitions are not mirrored, and their last records are only in the source", late_writes),
+        ("failed to look for writes to promoted topics", Vec::from_iter(error)),
+    ];
+    let problems = problems.iter().filter(|(_, names)| !names.is_empty());
+    let reasons = Vec::from_iter(problems.map(|(label, names)| format!("{label}: {}", abbreviate(names, ", "))));
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Verdict { reason: reasons.join("\n"), exit_code: PROBLEM_EXIT_CODE })
 }
 
 fn topic_table(topics: &[TopicMirror]) -> String {

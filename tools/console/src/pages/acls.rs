@@ -1,11 +1,12 @@
 //! The ACLs, each with the command that deletes it.
 
+use sakia_admin::command::delete_acl;
 use sakia_metadata::acl::{AclBinding, PatternType, Permission, ResourceType};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_acls::DescribeAclsRequest;
 use serde::Serialize;
 
-use crate::command::{PAGE_SIZE, command};
+use crate::list::COMMAND_PAGE_SIZE;
 use crate::{ListQuery, Page, PageContext, PageError, Pagination};
 
 /// The code with which a field of a filter matches everything.
@@ -33,7 +34,7 @@ struct Row {
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     context.require_describe_cluster()?;
-    let list = ListQuery::parse(context, &["principal", "resource"])?.with_page_size(PAGE_SIZE);
+    let list = ListQuery::parse(context, &["principal", "resource"])?.with_page_size(COMMAND_PAGE_SIZE);
     let request = DescribeAclsRequest {
         resource_type_filter: ANY,
         pattern_type_filter: ANY,
@@ -56,7 +57,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     });
     let (acls, pagination) = list.paginate(acls);
     let rows = acls.into_iter().map(|acl| Row {
-        delete: delete_command(&acl),
+        delete: delete_acl(&acl),
         principal: acl.principal,
         host: acl.host,
         is_denied: acl.permission == Permission::Deny,
@@ -66,26 +67,4 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         is_prefixed: acl.pattern_type == PatternType::Prefixed,
     });
     Ok(Page::new("acls.html", "ACLs", View { has_authorizer, rows: rows.collect(), pagination }))
-}
-
-/// Returns a command whose filter matches only this ACL, unless `sakia acl` has no option for its type of resource.
-fn delete_command(acl: &AclBinding) -> Option<String> {
-    let name = &acl.resource_name;
-    let resource = match acl.resource_type {
-        ResourceType::Topic => format!("--topic={name}"),
-        ResourceType::Group => format!("--group={name}"),
-        ResourceType::TransactionalId => format!("--transactional-id={name}"),
-        ResourceType::Cluster => "--cluster".to_owned(),
-        ResourceType::DelegationToken | ResourceType::User => return None,
-    };
-    command([
-        "acl",
-        "delete",
-        &format!("--principal={}", acl.principal),
-        &format!("--host={}", acl.host),
-        if acl.permission == Permission::Deny { "--deny" } else { "--allow" },
-        &format!("--operation={:?}", acl.operation),
-        &resource,
-        if acl.pattern_type == PatternType::Prefixed { "--prefixed" } else { "--literal" },
-    ])
 }

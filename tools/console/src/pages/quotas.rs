@@ -1,11 +1,12 @@
 //! The client quotas, each with the commands that change and delete it.
 
+use sakia_admin::command::command;
 use sakia_metadata::acl::AclOperation;
 use sakia_metadata::client_quota::QuotaEntity;
 use sakia_protocol::messages::describe_client_quotas::{DescribeClientQuotasRequest, DescribedEntity, QuotaValue};
 use serde::Serialize;
 
-use crate::command::{PAGE_SIZE, command};
+use crate::list::COMMAND_PAGE_SIZE;
 use crate::{ListQuery, Page, PageContext, PageError, Pagination};
 
 #[derive(Serialize)]
@@ -27,7 +28,7 @@ struct Row<'a> {
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     context.require_on_cluster(AclOperation::DescribeConfigs)?;
-    let list = ListQuery::parse(context, &[])?.with_page_size(PAGE_SIZE);
+    let list = ListQuery::parse(context, &[])?.with_page_size(COMMAND_PAGE_SIZE);
     let response = context.call_any(&DescribeClientQuotasRequest::default()).await?;
     PageError::check(response.error_code)?;
     let matches = |part: &DescribedEntity| list.matches(part.entity_name.as_deref().unwrap_or_default());

@@ -1,5 +1,6 @@
 //! The open transactions, oldest first, each with the command that aborts it.
 
+use sakia_admin::command::with_operand;
 use sakia_admin::transactions::OPEN_STATES;
 use sakia_io::wall_clock_ms;
 use sakia_protocol::api::error::ErrorCode;
@@ -7,7 +8,7 @@ use sakia_protocol::messages::describe_transactions::{DescribeTransactionsReques
 use sakia_protocol::messages::list_transactions::ListTransactionsRequest;
 use serde::Serialize;
 
-use crate::command::{PAGE_SIZE, with_operand};
+use crate::list::COMMAND_PAGE_SIZE;
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination};
 
 /// The number of transactions that a page has one broker describe.
@@ -35,7 +36,7 @@ struct Row {
 }
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
-    let list = ListQuery::parse(context, &["-age", "id"])?.with_page_size(PAGE_SIZE);
+    let list = ListQuery::parse(context, &["-age", "id"])?.with_page_size(COMMAND_PAGE_SIZE);
     let mut transactions = open_transactions(context, &list).await;
     transactions.sort_by(|a, b| {
         list.order(match list.column() {

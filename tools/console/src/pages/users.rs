@@ -1,10 +1,11 @@
 //! The SCRAM users. The response of a broker has their mechanisms and iterations, and no secret.
 
+use sakia_admin::command::with_operand;
 use sakia_metadata::scram::ScramMechanism;
 use sakia_protocol::messages::describe_user_scram_credentials::{CredentialInfo, DescribeUserScramCredentialsRequest};
 use serde::Serialize;
 
-use crate::command::{PAGE_SIZE, with_operand};
+use crate::list::COMMAND_PAGE_SIZE;
 use crate::{ListQuery, Page, PageContext, PageError, Pagination};
 
 #[derive(Serialize)]
@@ -24,7 +25,7 @@ struct Row {
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     context.require_describe_cluster()?;
-    let list = ListQuery::parse(context, &["name"])?.with_page_size(PAGE_SIZE);
+    let list = ListQuery::parse(context, &["name"])?.with_page_size(COMMAND_PAGE_SIZE);
     let response = context.call_any(&DescribeUserScramCredentialsRequest::default()).await?;
     PageError::check(response.error_code)?;
     let mut users = response.results;

@@ -24,6 +24,7 @@ const OFFLINE: &[&str] = &[
     "dev",
     "log",
     "metrics",
+    "mirror unfence",
     "profile",
     "server",
     "settings",
@@ -36,7 +37,7 @@ const OFFLINE: &[&str] = &[
 /// with any other name needs `--yes`, so the author of a new command has to decide.
 const HARMLESS: &str = "add bucket bundle check claim clients completion console consume create describe dev disable \
     dump e2e enable estimate explain health list metrics model move-partition partitions produce report run server set \
-    settings shards show status sweep use verify workloads";
+    settings shards show status sweep unfence use verify workloads";
 
 /// Returns the commands without subcommands, by their path such as `topic create`.
 fn leaves() -> BTreeMap<String, Command> {

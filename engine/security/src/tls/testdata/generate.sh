@@ -27,4 +27,10 @@ issue rsa-pss-sha512 rsa:2048 "${ec}P-256" "$pss"
 issue pss-key-sha512 'rsa-pss -pkeyopt rsa_keygen_bits:2048' "${ec}P-256" "$pss"
 issue rsa1024 rsa:1024 "${ec}P-256" -sha256
 issue brainpool "${ec}brainpoolP256r1" "${ec}P-256" -sha256
+
+# A store of the JDK's keytool, with a key and a trusted certificate.
+rm -f keytool.jks
+store='-keystore keytool.jks -storetype JKS -storepass store-password -noprompt'
+keytool -genkeypair $store -alias broker -keypass key-password -keyalg EC -dname CN=broker -validity 36500
+keytool -importcert $store -alias ca -file "$tmp/ca.pem"
 rm -r "$tmp"

@@ -131,6 +131,7 @@ fn metrics_and_log_directories_reveal_problems() {
         ("sakia_log_dirs_full 0\nkafka_server_kafkaserver_brokerstate 3", "healthy"),
         ("sakia_log_dirs_full 1", "degraded; full_log_dirs 1 on broker 2"),
         ("sakia_store_unavailable{store=\"wal0\"} 1", "degraded; unavailable_stores wal0 from broker 2"),
+        ("sakia_mirror_stalled_partitions 3", "degraded; stalled_mirrors 3 on broker 2"),
         ("sakia_tier_partitions_with_gaps 3", "unhealthy; tiered_log_gaps 3 on broker 2"),
         ("sakia_limit_usage_ratio{setting=\"a.max\"} 0.79", "healthy"),
         ("sakia_limit_usage_ratio{setting=\"a.max\"} 0.8", "healthy; near_limits a.max on broker 2 (80%)"),

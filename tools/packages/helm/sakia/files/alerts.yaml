@@ -240,6 +240,14 @@ groups:
           summary: "{{ $labels.instance }} has a partition with a gap in tiered storage."
           runbook: docs/operations/alerts.md#sakiatieredloggap
 
+      - alert: SakiaMirrorStalled
+        expr: sakia_mirror_stalled_partitions{job=~"sakia.*"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has mirrored partitions that are not being copied."
+          runbook: docs/operations/alerts.md#sakiamirrorstalled
+
       - alert: SakiaHangingTransaction
         expr: kafka_server_replicamanager_partitionswithlatetransactionscount{job=~"sakia.*"} > 0
         for: 5m

@@ -1,20 +1,19 @@
-//! Writes the `sakia` commands that pages suggest for changes.
+//! Writes the `sakia` commands that console pages and reports suggest for changes.
 //!
 //! Clients choose many of the names in them, and operators paste them into a shell. A command therefore consists of
 //! printable ASCII only, which a template shows unchanged, and it is never truncated.
 
 use std::fmt::Write;
 
+use sakia_metadata::acl::{AclBinding, PatternType, Permission, ResourceType};
+
 /// The maximum length of a command, which bounds the weight of a page.
 const COMMAND_BYTES_MAX: usize = 600;
-
-/// The number of rows on a page whose rows have commands.
-pub(crate) const PAGE_SIZE: usize = 25;
 
 /// Returns the command line for `sakia` with these arguments, or `None` if it is too long or has a NUL character.
 ///
 /// The caller must keep a name from being taken for an option, with `--option=NAME` or [`with_operand`].
-pub(crate) fn command<S: AsRef<str>>(arguments: impl IntoIterator<Item = S>) -> Option<String> {
+pub fn command<S: AsRef<str>>(arguments: impl IntoIterator<Item = S>) -> Option<String> {
     let mut line = "sakia".to_owned();
     for argument in arguments {
         let argument = argument.as_ref();
@@ -32,8 +31,40 @@ pub(crate) fn command<S: AsRef<str>>(arguments: impl IntoIterator<Item = S>) -> 
 }
 
 /// Like [`command`], with a name as the last argument.
-pub(crate) fn with_operand(arguments: &[&str], name: &str) -> Option<String> {
+pub fn with_operand(arguments: &[&str], name: &str) -> Option<String> {
     command(arguments.iter().copied().chain(name.starts_with('-').then_some("--")).chain([name]))
+}
+
+/// Returns the command that creates an ACL, unless `sakia acl` has no option for its type of resource.
+pub fn create_acl(acl: &AclBinding) -> Option<String> {
+    let arguments = acl_arguments("create", acl)?;
+    command(arguments.iter().filter(|argument| !["--allow", "--literal"].contains(&argument.as_str())))
+}
+
+/// Like [`create_acl`], for a command whose filter matches only this ACL.
+pub fn delete_acl(acl: &AclBinding) -> Option<String> {
+    command(acl_arguments("delete", acl)?)
+}
+
+fn acl_arguments(verb: &str, acl: &AclBinding) -> Option<[String; 8]> {
+    let name = &acl.resource_name;
+    let resource = match acl.resource_type {
+        ResourceType::Topic => format!("--topic={name}"),
+        ResourceType::Group => format!("--group={name}"),
+        ResourceType::TransactionalId => format!("--transactional-id={name}"),
+        ResourceType::Cluster => "--cluster".to_owned(),
+        ResourceType::DelegationToken | ResourceType::User => return None,
+    };
+    Some([
+        "acl".to_owned(),
+        verb.to_owned(),
+        format!("--principal={}", acl.principal),
+        format!("--host={}", acl.host),
+        if acl.permission == Permission::Deny { "--deny" } else { "--allow" }.to_owned(),
+        format!("--operation={:?}", acl.operation),
+        resource,
+        if acl.pattern_type == PatternType::Prefixed { "--prefixed" } else { "--literal" }.to_owned(),
+    ])
 }
 
 /// Quotes a word for a POSIX shell, if it needs that.

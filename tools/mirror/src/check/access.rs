@@ -1,0 +1,140 @@
+//! Compares the ACLs, the SCRAM users and the quotas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sakia_admin::command::{command, create_acl, delete_acl, with_operand};
+use sakia_client::{Client, ClientError, ClientQuotaEntity, ClusterClient};
+use sakia_metadata::acl::{AclBinding, AclOperation, Acls, Permission, ResourceType};
+
+use super::configs::broker_configs;
+use super::{Findings, Risk, Survey};
+use crate::acls::{AclComparison, covers_any, describe_acls, own_topics, restricts};
+use crate::position::CopyError;
+use crate::{Clusters, fence};
+
+const ALLOW_EVERYONE: &str = "allow.everyone.if.no.acl.found";
+const RUN_COMMANDS: &str = "Review these commands, and run them against the target.";
+
+/// With `copies_acls`, the ACLs that a mirror is going to copy are not reported.
+pub(super) fn check_acls(
+    clusters: &mut Clusters,
+    survey: &Survey,
+    copies_acls: bool,
+    findings: &mut Findings,
+) -> Result<(), CopyError> {
+    let source = describe_acls(&mut clusters.source).map_err(|error| CopyError::at_source(&error))?;
+    let at_target = |error| CopyError::at_target(&error);
+    let target = describe_acls(&mut clusters.target);
+    let topics: BTreeSet<String> = survey.topics.keys().cloned().collect();
+    let Some(source) = source.map(fence::without_fences) else {
+        if !matches!(target, Ok(None)) {
+            let message =
+                "The target has an authorizer and the source has none, so the clients of these topics need ACLs";
+            findings.add("target-authorizer", Risk::Differs, message, "Create them with `sakia acl create`.", topics);
+        }
+        return Ok(());
+    };
+    let Some(target) = target.map_err(at_target)? else {
+        let message = "The source has an authorizer and the target has none, so every client may use these topics";
+        let fix = "Set authorizer.class.name and super.users in server.properties on all nodes.";
+        findings.add("authorizer", Risk::WidensAccess, message, fix, topics);
+        return Ok(());
+    };
+    let is_target_open = allows_everyone(&mut clusters.target).map_err(at_target)?;
+    if is_target_open && !allows_everyone(&mut clusters.source).unwrap_or(false) {
+        let message = "The target lets every client use a resource that has no ACL, and the source may not";
+        let fix = format!("Set {ALLOW_EVERYONE}=false in server.properties on all nodes.");
+        findings.add(ALLOW_EVERYONE, Risk::WidensAccess, message, &fix, ["all brokers"]);
+    }
+
+    let own_topics = &own_topics(&mut clusters.target, &survey.targets, &survey.source).map_err(at_target)? - &topics;
+    let comparison = AclComparison::new(&source, &target, &topics, &own_topics);
+    let planned = if copies_acls { comparison.to_create() } else { Acls::new() };
+    let allowing = || target.iter().chain(&planned);
+    let is_risk = |acl: &&AclBinding| is_target_open || allowing().any(|allowed| restricts(acl, allowed));
+    let missing = comparison.missing().filter(|acl| !planned.contains(acl));
+    let (denials, others): (Vec<_>, Vec<_>) = missing.partition(is_risk);
+    let message = "The target does not have these ACLs, which restrict access in the source";
+    findings.add("missing-denials", Risk::WidensAccess, message, RUN_COMMANDS, commands(denials, create_acl));
+
+    let is_administrative = |acl: &&AclBinding| {
+        !matches!(acl.resource_type, ResourceType::Topic | ResourceType::Group | ResourceType::TransactionalId)
+            && acl.operation != AclOperation::IdempotentWrite
+    };
+    let others = others.into_iter().chain(source.difference(&target).filter(is_administrative));
+    let message = "These ACLs are not copied. They concern the cluster, or topics that the target does not mirror";
+    findings.add("missing-acls", Risk::Differs, message, RUN_COMMANDS, commands(others, create_acl));
+
+    // Whoever may alter the cluster can give itself any ACL. The mirror's own user is among them.
+    let administrators = BTreeSet::from_iter(target.iter().filter(|it| may_alter_cluster(it)).map(|it| &it.principal));
+    let additional = target.difference(&source).filter(|acl| {
+        let is_for_clients = matches!(acl.resource_type, ResourceType::Group | ResourceType::TransactionalId);
+        acl.permission == Permission::Allow
+            && !administrators.contains(&acl.principal)
+            && (covers_any(acl, &topics) || (is_for_clients && !comparison.is_frozen(acl)))
+    });
+    let message = "The target allows this, and the source does not";
+    findings.add("additional-acls", Risk::WidensAccess, message, RUN_COMMANDS, commands(additional, delete_acl));
+    Ok(())
+}
+
+/// Returns `false` if the broker hides the value, as Apache Kafka does.
+fn allows_everyone(cluster: &mut ClusterClient) -> Result<bool, ClientError> {
+    let configs = broker_configs(cluster, &[ALLOW_EVERYONE])?;
+    Ok(configs.get(ALLOW_EVERYONE).is_some_and(|value| value.eq_ignore_ascii_case("true")))
+}
+
+fn may_alter_cluster(acl: &AclBinding) -> bool {
+    (acl.resource_type, acl.permission) == (ResourceType::Cluster, Permission::Allow)
+        && matches!(acl.operation, AclOperation::Alter | AclOperation::All)
+}
+
+fn commands<'a>(
+    acls: impl IntoIterator<Item = &'a AclBinding>,
+    command: fn(&AclBinding) -> Option<String>,
+) -> impl Iterator<Item = String> {
+    acls.into_iter().map(move |acl| command(acl).unwrap_or_else(|| format!("# no command for {acl:?}")))
+}
+
+pub(super) fn check_users(clusters: &mut Clusters, findings: &mut Findings) -> Result<(), CopyError> {
+    let originals = clusters.source.on_any_broker(Client::scram_users);
+    let copies = clusters.target.on_any_broker(Client::scram_users).map_err(|error| CopyError::at_target(&error))?;
+    let missing = if_supported(originals)?.into_iter().filter(|(user, mechanisms)| {
+        copies.get(user).is_none_or(|copied| mechanisms.keys().any(|mechanism| !copied.contains_key(mechanism)))
+    });
+    let commands = missing.map(|(user, _)| with_operand(&["user", "create", "--replace"], &user).unwrap_or(user));
+    let message = "These SCRAM users are not copied, because no cluster reveals passwords";
+    findings.add("users", Risk::Differs, message, RUN_COMMANDS, commands);
+    Ok(())
+}
+
+pub(super) fn check_quotas(clusters: &mut Clusters, findings: &mut Findings) -> Result<(), CopyError> {
+    let originals = clusters.source.on_any_broker(Client::client_quotas);
+    let copies = clusters.target.on_any_broker(Client::client_quotas).map_err(|error| CopyError::at_target(&error))?;
+    let mut missing = if_supported(originals)?;
+    missing.retain(|entity, quotas| {
+        quotas.retain(|key, value| copies.get(entity).and_then(|copied| copied.get(key)) != Some(value));
+        !quotas.is_empty()
+    });
+    let commands = missing.iter().map(|(entity, quotas)| set_quotas(entity, quotas));
+    findings.add("quotas", Risk::Differs, "These quotas are not copied", RUN_COMMANDS, commands);
+    Ok(())
+}
+
+fn set_quotas(entity: &ClientQuotaEntity, quotas: &BTreeMap<String, f64>) -> String {
+    let names = entity.iter().map(|(kind, name)| match name {
+        Some(name) => format!("--{kind}={name}"),
+        None => format!("--default-{kind}"),
+    });
+    let values = quotas.iter().map(|(key, value)| format!("--{}={value}", key.replace('_', "-")));
+    let arguments = ["quota".to_owned(), "set".to_owned()].into_iter().chain(names).chain(values);
+    command(arguments).unwrap_or_else(|| format!("# no command for {entity:?}"))
+}
+
+/// A source that does not know a request has nothing of that kind.
+fn if_supported<T: Default>(result: Result<T, ClientError>) -> Result<T, CopyError> {
+    match result {
+        Err(ClientError::Unsupported { .. }) => Ok(T::default()),
+        result => result.map_err(|error| CopyError::at_source(&error)),
+    }
+}

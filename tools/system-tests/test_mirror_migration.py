@@ -1,0 +1,221 @@
+"""A migration from Apache Kafka leaves nothing behind in silence: defaults, ACLs, producers and old records."""
+
+import shlex
+import time
+
+import pytest
+from confluent_kafka import KafkaException, Producer, TopicPartition
+
+from support.cluster import CommandError, EmbeddedBucketCluster
+from support.confluent import committed_offset, open_consumer
+from support.kafka_broker import KafkaBroker, ZooKeeperKafka
+from support.mirror import mirror_findings, promote, read_records, start_mirror, wait_until_copied
+from support.protocol.client import Connection
+from support.security import PLAIN_MODULE, STANDARD_AUTHORIZER
+from support.wait import wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.full]
+
+AUTHORIZER = {"authorizer.class.name": STANDARD_AUTHORIZER, "super.users": "User:ANONYMOUS"}
+
+
+class Source:
+    """Apache Kafka with an authorizer. Clients of `address` are super users, and `app` is the config of another."""
+
+    def __init__(self, sandbox):
+        address = f"127.0.0.1:{sandbox.reserve_ports()}"
+        config = AUTHORIZER | {
+            "log.retention.hours": -1,
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT",
+            "sasl.enabled.mechanisms": "PLAIN",
+            "listener.name.sasl_plaintext.plain.sasl.jaas.config": f'{PLAIN_MODULE} required user_app="secret";',
+        }
+        self.address = KafkaBroker(sandbox, config, f"SASL_PLAINTEXT://{address}").address
+        login = {"sasl.mechanism": "PLAIN", "sasl.username": "app", "sasl.password": "secret"}
+        self.app = {"bootstrap.servers": address, "security.protocol": "SASL_PLAINTEXT", **login}
+
+    def create(self, topic, partitions=1, configs=None):
+        with Connection(self.address) as client:
+            client.create_topic_and_wait(topic, [[1]] * partitions, configs)
+
+
+@pytest.fixture(scope="module")
+def source(module_sandbox):
+    return Source(module_sandbox)
+
+
+@pytest.fixture
+def cluster(sandbox, source):
+    """An empty Sakia with an authorizer, and a source without ACLs."""
+    cluster = EmbeddedBucketCluster(sandbox, AUTHORIZER | {"log.retention.check.interval.ms": 200}).start_all()
+    for acl in cluster.cli("acl", "list", "-b", source.address):
+        cluster.cli("acl", "delete", "--principal", acl["principal"], "--yes", "-b", source.address, exit_codes=(0, 1))
+    return cluster
+
+
+def produce(config, topic, values, **fields):
+    """Returns the names of the errors."""
+    errors = set()
+    producer = Producer({"log_level": 0, "message.timeout.ms": 30_000, **config})
+    for value in values:
+        producer.produce(topic, str(value), "key", on_delivery=lambda it, _: it and errors.add(it.name()), **fields)
+    assert producer.flush(60) == 0
+    return errors
+
+
+def run_commands(cluster, commands):
+    for command in commands:
+        cluster.admin(*shlex.split(command)[1:])
+
+
+def acl_names(cluster, bootstrap):
+    return {(acl["permission"], acl["name"]) for acl in cluster.cli("acl", "list", "-b", bootstrap)}
+
+
+def test_default_of_the_source_is_no_topic_config_and_blocks_the_promotion_until_it_is_set(sandbox, source, cluster):
+    source.create("old")
+    produce({"bootstrap.servers": source.address}, "old", range(100), timestamp=1_000)
+    assert mirror_findings(cluster, source.address, "old")["retention.ms"]["risk"] == "loses_records"
+    mirror = start_mirror(sandbox, source.address, cluster, "old")
+    wait_until_copied(cluster, source.address, ["old"])
+    assert "loses records [retention.ms]" in mirror.log()
+    with pytest.raises(CommandError, match=r"nothing was promoted(.|\n)*\[retention.ms\]"):
+        promote(cluster, source.address, "old")
+    run_commands(cluster, [mirror_findings(cluster, source.address, "old")["retention.ms"]["fix"].split("`")[1]])
+    wait_for("the default", lambda: "retention.ms" not in mirror_findings(cluster, source.address, "old"), 30)
+    assert promote(cluster, source.address, "old")["accepted"] == []
+    assert len(read_records(cluster.bootstrap, "old")) == 100
+
+
+def test_check_lists_what_is_not_copied_with_commands_that_resolve_it(source, cluster):
+    for topic in ("listed", "__heartbeats", "unselected"):
+        source.create(topic)
+    kafka = ["-b", source.address]
+    cluster.cli("quota", "set", "--user", "a b", "--default-client-id", "--producer-byte-rate", 1000, *kafka)
+    cluster.cli("user", "create", "bob", "--generate-password", *kafka)
+    cluster.cli("config", "alter", "--group", "tuned", "consumer.session.timeout.ms=50000", *kafka)
+    cluster.cli("acl", "create", "--principal", "ops", "--operation", "alter", "--cluster", *kafka)
+    findings = mirror_findings(cluster, source.address, "--exclude", "unselected")
+    assert findings["unselected-topics"]["items"] == ["unselected"]
+    assert "__heartbeats" in findings["retention.ms"]["items"]
+    assert findings["users"]["items"] == ["sakia user create --replace bob"]
+    assert not [name for name in findings if name.startswith("unchecked")]
+    resolved = {"quotas", "group-configs", "missing-acls"}
+    run_commands(cluster, [command for name in resolved for command in findings[name]["items"]])
+    wait_for("the changes", lambda: not resolved & mirror_findings(cluster, source.address).keys(), 30)
+
+
+def test_check_says_what_it_may_not_see(sandbox, source, cluster):
+    source.create("secret")
+    properties = sandbox.write_properties("app", source.app)
+    address = source.app["bootstrap.servers"]
+    findings = mirror_findings(cluster, address, "--source-config", properties)
+    assert findings["unchecked-acls"]["risk"] == "widens_access"
+    cluster.cli("acl", "create", "--principal", "app", "--operation", "describe", "--cluster", "-b", source.address)
+    assert "secret" in mirror_findings(cluster, address, "--source-config", properties)["hidden-topics"]["items"]
+
+
+def test_denials_are_copied_and_the_source_has_no_say_over_what_was_promoted(sandbox, source, cluster):
+    def acl(verb, *args):
+        cluster.cli("acl", verb, *args, "-b", source.address)
+
+    for topic in ("moving", "staying"):
+        source.create(topic, configs={"retention.ms": 3_600_000})
+    acl("create", "--principal", "all", "--operation", "read", "--topic", "*")
+    acl("create", "--principal", "all", "--operation", "read", "--topic", "private-", "--prefixed", "--deny")
+    acl("create", "--principal", "app", "--operation", "all", "--topic", "moving", "--group", "billing")
+    acl("create", "--principal", "app", "--operation", "write", "--transactional-id", "txn")
+    acl("create", "--principal", "other", "--operation", "read", "--topic", "staying", "--group", "audit")
+    start_mirror(sandbox, source.address, cluster, "moving", "staying")
+    expected = acl_names(cluster, source.address)
+    wait_for("the ACLs", lambda: acl_names(cluster, cluster.bootstrap) == expected, 30)
+    promote(cluster, source.address, "moving")
+    for principal in ("app", "other"):
+        acl("delete", "--principal", principal, "--yes")
+    expected -= {("Allow", "staying"), ("Allow", "audit")}
+    wait_for("the deletions", lambda: acl_names(cluster, cluster.bootstrap) == expected, 30)
+
+
+def test_fence_stops_a_forgotten_producer_and_its_later_records_are_reported(sandbox, source, cluster):
+    for topic in ("fenced", "next"):
+        source.create(topic, configs={"retention.ms": 3_600_000})
+    kafka = ["--source", source.address]
+    cluster.cli("acl", "create", "--principal", "app", "--producer", "--topic", "fenced", "-b", source.address)
+    wait_for("the ACL", lambda: not produce(source.app, "fenced", ["first"]), 30)
+    mirror = start_mirror(sandbox, source.address, cluster, "fenced", "next")
+    wait_for("the ACLs", lambda: acl_names(cluster, cluster.bootstrap) == {("Allow", "fenced")}, 30)
+    wait_until_copied(cluster, source.address, ["fenced"])
+
+    mirror.kill()
+    produce(source.app, "fenced", ["not copied yet"])
+    with pytest.raises(CommandError, match="nothing was promoted"):
+        promote(cluster, source.address, "fenced", "--fence-source", "--timeout", 1)
+    assert acl_names(cluster, source.address) == {("Allow", "fenced")}
+
+    mirror = start_mirror(sandbox, source.address, cluster, "fenced", "next")
+    promote(cluster, source.address, "fenced", "--fence-source")
+    assert produce(source.app, "fenced", ["late"]) == {"TOPIC_AUTHORIZATION_FAILED"}
+    assert acl_names(cluster, cluster.bootstrap) == {("Allow", "fenced")}
+    assert not produce({"bootstrap.servers": cluster.bootstrap}, "fenced", range(5))
+    assert cluster.admin("mirror", "status", "fenced", *kafka)["late_writes"] == []
+
+    assert cluster.cli("mirror", "unfence", "--all", *kafka)["unfenced"] == ["fenced"]
+    wait_for("the write", lambda: not produce(source.app, "fenced", ["late"]), 30)
+    with pytest.raises(CommandError, match="only in the source: fenced-0"):
+        cluster.admin("mirror", "status", "fenced", *kafka)
+    wait_for("the warning", lambda: "fenced-0 is not mirrored" in mirror.log(), 30)
+
+
+def test_promotion_of_many_partitions_and_groups_is_complete(sandbox, source, cluster):
+    topics = [f"wide-{number}" for number in range(20)]
+    for topic in topics:
+        source.create(topic, 100, {"retention.ms": 3_600_000})
+    producer = Producer({"bootstrap.servers": source.address})
+    for topic in topics:
+        for partition in range(100):
+            producer.produce(topic, "x" * (50_000 if partition % 10 == 0 else 100), partition=partition)
+    assert producer.flush(120) == 0
+    # The promotion has to copy all offsets itself.
+    start_mirror(sandbox, source.address, cluster, "--regex", "wide-.*", "--groups", "none")
+    committed_offset(cluster.bootstrap, "creates-the-offsets-topic", topics[0])
+    for group in range(500):
+        with open_consumer(source.address, f"wide-{group}") as consumer:
+            offsets = [TopicPartition(topics[group % 20], 0, 1)]
+            wait_for("the commit", lambda: consumer.commit(offsets=offsets, asynchronous=False), 60, KafkaException)
+    wait_until_copied(cluster, source.address, topics)
+    started = time.monotonic()
+    promoted = promote(cluster, source.address, "--all")
+    print(f"the promotion took {time.monotonic() - started:.1f} s")
+    assert len(promoted["groups"]) == 500
+    assert committed_offset(cluster.bootstrap, "wide-499", topics[19]).offset == 1
+
+
+@pytest.mark.parametrize("version", ["2.8", "3.9"])
+def test_old_kafka_with_old_message_formats_is_copied_at_the_same_offsets(sandbox, version):
+    source = ZooKeeperKafka(sandbox, version, {"inter.broker.protocol.version": "2.8"}).address
+    cluster = EmbeddedBucketCluster(sandbox).start_all()
+    cluster.cli("topic", "create", "old", "--partitions", 1, "-b", source)
+    for message_format in ("0.9.0", "0.10.2", "2.8"):
+        cluster.cli("config", "alter", "old", f"message.format.version={message_format}", "-b", source)
+        # The broker learns of the change through ZooKeeper, and no request shows when it has applied it.
+        time.sleep(1)
+        for codec in ("none", "gzip", "snappy", "lz4"):
+            config = {"bootstrap.servers": source, "compression.type": codec, "linger.ms": 100}
+            assert not produce(config, "old", [f"{message_format} {codec} {n} " * 20 for n in range(5)])
+    with Connection(source) as client:
+        assert [client.fetch("old", offset)["records"][16] for offset in (0, 20, 40)] == [0, 1, 2]
+    with open_consumer(source, "readers") as consumer:
+        offsets = [TopicPartition("old", 0, 7)]
+        wait_for("the commit", lambda: consumer.commit(offsets=offsets, asynchronous=False), 60, KafkaException)
+    assert not [name for name in mirror_findings(cluster, source) if name.startswith("unchecked")]
+    start_mirror(sandbox, source, cluster)
+    wait_until_copied(cluster, source, ["old"])
+    promote(cluster, source, "old")
+
+    def contents(bootstrap):
+        # librdkafka reports the missing timestamp of format v0 as 0, and that of a batch as -1.
+        return {at: (value, max(ms, 0)) for at, (_, value, _, (_, ms)) in read_records(bootstrap, "old").items()}
+
+    assert len(contents(source)) == 60
+    assert contents(cluster.bootstrap) == contents(source)
+    assert committed_offset(cluster.bootstrap, "readers", "old").offset == 7
