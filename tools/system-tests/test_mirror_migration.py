@@ -208,6 +208,17 @@ def test_check_explains_why_a_copy_is_not_compacted(sandbox, cluster):
     assert "topic alter" not in findings["cleanup.policy"]["fix"] and "default-compaction" not in findings
 
 
+def test_promotion_without_a_source_lists_topics_that_it_may_have_compacted(sandbox, source, cluster):
+    source.create("limited", configs={"retention.ms": 86_400_000})
+    source.create("unlimited", configs={"retention.ms": -1})
+    source.create("explicit", configs={"retention.ms": 86_400_000, "cleanup.policy": "delete"})
+    topics = ["limited", "unlimited", "explicit"]
+    start_mirror(sandbox, source.address, cluster, *topics, "--no-acls")
+    wait_until_copied(cluster, source.address, topics)
+    accepted = cluster.admin("mirror", "promote", "--all", "--force", "--yes")["accepted"]
+    assert [(finding["id"], finding["items"]) for finding in accepted] == [("cleanup.policy", ["limited"])]
+
+
 def test_check_says_what_it_may_not_see(sandbox, source, cluster):
     source.create("secret")
     properties = sandbox.write_properties("app", source.app)
@@ -326,6 +337,9 @@ def test_check_lists_the_acls_that_only_the_target_has(source, cluster):
     for arguments in (
         "--principal ops --operation alter --cluster --host 10.1.1.1",
         "--principal ops --operation read --topic guarded",
+        "--principal admin --operation alter --cluster",
+        "--principal admin --operation cluster-action --cluster --deny",
+        "--principal admin --operation read --topic guarded",
         "--principal app --operation write --topic guarded --deny",
         "--principal local --operation read --topic own --group readers",
     ):

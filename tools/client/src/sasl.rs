@@ -25,6 +25,7 @@ impl SaslCredentials {
     pub(crate) fn new(config: SaslClientConfig) -> Self {
         let tokens: Option<TokenSupplier> = match &config {
             SaslClientConfig::OAuthBearer { token, .. } => {
+                // For MSK, this provider returns the error of a program that does not call `with_msk_signer`.
                 let provider = TokenProvider::new(token.clone());
                 Some(Box::new(move || provider.token().map_err(|error| error.to_string())))
             }

@@ -263,10 +263,8 @@ fn safe_changes(
     if !policy.is_some_and(|policy| policy.contains("compact")) {
         return (changes, None);
     }
-    let mut planned = copy.effective.clone();
-    planned.insert(CLEANUP_POLICY.to_owned(), "compact".to_owned());
     let is_default = |key: &str| !copy.overrides.contains_key(key) && !changes.contains_key(key);
-    let is_weaker = |key: &str| keeps_fewer_records(key, source.effective, &planned, 0);
+    let is_weaker = |key: &str| limit(copy.effective, key) < limit(source.effective, key);
     let harmful_default = COMPACTION_DELAYS.into_iter().find(|key| is_default(key) && is_weaker(key));
     if harmful_default.is_some() {
         changes.remove(CLEANUP_POLICY);
@@ -279,19 +277,24 @@ pub(crate) fn has_policy(configs: &Configs, policy: &str) -> bool {
     configs.get(CLEANUP_POLICY).is_some_and(|policies| policies.contains(policy))
 }
 
+/// Returns the value of a numeric config. A missing or negative one is no limit.
+fn limit(configs: &Configs, key: &str) -> usize {
+    configs.get(key).and_then(|value| value.parse().ok()).unwrap_or(usize::MAX)
+}
+
 /// Returns whether the copy's value of `key` deletes records earlier, or protects them less against failures.
 pub(crate) fn keeps_fewer_records(key: &str, original: &Configs, copy: &Configs, source_replicas: usize) -> bool {
-    // A negative limit is no limit.
-    let limit = |configs: &Configs| configs.get(key).and_then(|value| value.parse().ok()).unwrap_or(usize::MAX);
+    let original_limit = limit(original, key);
+    let copy_limit = limit(copy, key);
     match key {
         CLEANUP_POLICY => ["delete", "compact"].iter().any(|it| has_policy(copy, it) && !has_policy(original, it)),
-        "retention.ms" | "retention.bytes" => has_policy(copy, "delete") && limit(copy) < limit(original),
+        "retention.ms" | "retention.bytes" => has_policy(copy, "delete") && copy_limit < original_limit,
         "delete.retention.ms" | "min.compaction.lag.ms" => {
             // The copy may be about to receive the policy of its source.
-            (has_policy(copy, "compact") || has_policy(original, "compact")) && limit(copy) < limit(original)
+            (has_policy(copy, "compact") || has_policy(original, "compact")) && copy_limit < original_limit
         }
-        "flush.messages" | "flush.ms" => limit(copy) > limit(original),
-        MIN_INSYNC_REPLICAS => limit(copy) < limit(original).min(source_replicas),
+        "flush.messages" | "flush.ms" => copy_limit > original_limit,
+        MIN_INSYNC_REPLICAS => copy_limit < original_limit.min(source_replicas),
         UNCLEAN_ELECTION => copy.get(key).is_some_and(|value| value == "true"),
         _ => false,
     }

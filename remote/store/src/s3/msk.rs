@@ -34,10 +34,10 @@ use crate::https::{self, TrustStore};
 /// The same as in AWS's own signers.
 const TOKEN_LIFETIME: Duration = Duration::from_mins(15);
 
-/// How long a token is used for new connections. The sources of credentials renew them several minutes ahead.
+/// How long a token is used for new connections. Credentials providers renew their credentials several minutes ahead.
 const TOKEN_REUSE: Duration = Duration::from_mins(1);
 
-/// How long a failure is returned again, so that connections do not wait for a hanging source one after another.
+/// How long a failure is returned again, so that connections do not each wait for an unresponsive credentials provider.
 const FAILURE_REUSE: Duration = Duration::from_secs(5);
 
 const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

@@ -104,7 +104,8 @@ fn check_fences(source: Option<&Acls>, target: Option<&Acls>, topics: &BTreeSet<
 fn check_additional_acls(comparison: &AclComparison<'_>, findings: &mut Findings) {
     let &AclComparison { source, target, topics, .. } = comparison;
     // A principal that may alter the cluster, such as the mirror's own, can give itself any ACL.
-    let is_unrestricted = |acl: &AclBinding| !target.iter().any(|denial| restricts(denial, acl));
+    let is_unrestricted =
+        |acl: &AclBinding| !target.iter().any(|denial| covers_alter(denial) && restricts(denial, acl));
     let administrators = Vec::from_iter(target.iter().filter(|acl| may_alter_cluster(acl) && is_unrestricted(acl)));
     let is_for_administrator = |acl: &AclBinding| {
         administrators.iter().any(|it| it.principal == acl.principal && (it.host == WILDCARD || it.host == acl.host))
@@ -151,8 +152,11 @@ fn allows_everyone(cluster: &mut ClusterClient) -> Result<bool, ClientError> {
 }
 
 fn may_alter_cluster(acl: &AclBinding) -> bool {
-    (acl.resource_type, acl.permission) == (ResourceType::Cluster, Permission::Allow)
-        && matches!(acl.operation, AclOperation::Alter | AclOperation::All)
+    (acl.resource_type, acl.permission) == (ResourceType::Cluster, Permission::Allow) && covers_alter(acl)
+}
+
+fn covers_alter(acl: &AclBinding) -> bool {
+    matches!(acl.operation, AclOperation::Alter | AclOperation::All)
 }
 
 /// A command that would also affect the target's own topics, their clients or its administrators becomes a comment.

@@ -60,12 +60,38 @@ struct Difference {
 enum Remedy {
     /// The target's default can follow the source.
     Default,
-    /// As a default, the source's value would keep fewer records of the target's other topics.
+    /// The config belongs on the source's topics. As a default, its value would keep fewer records of the target's
+    /// other topics.
     SourceTopic,
     /// The topic overrides the default in one of the clusters, so another default would not help.
     TargetTopic,
     /// The source has become compacted. A mirror withholds that policy only while it would remove too much.
     Mirror,
+}
+
+impl Remedy {
+    /// Chooses the remedy for `key`, which has the effective values of `copy` in the target. `existing` is `None` while
+    /// the copy is only planned.
+    fn choose(
+        key: &str,
+        original: DescribedConfigs<'_>,
+        copy: &Configs,
+        existing: Option<DescribedConfigs<'_>>,
+        options: &TopicOptions,
+    ) -> Self {
+        let is_in_source = original.overrides.contains_key(key);
+        let is_in_options = options.configs.contains_key(key);
+        let is_in_target = existing.is_some_and(|it| it.overrides.contains_key(key));
+        if key == CLEANUP_POLICY && is_in_source && !is_in_options && has_policy(original.effective, "compact") {
+            Self::Mirror
+        } else if is_in_source || is_in_options || is_in_target {
+            Self::TargetTopic
+        } else if original.effective.get(key).is_some_and(|value| is_unsafe_default(key, value, copy)) {
+            Self::SourceTopic
+        } else {
+            Self::Default
+        }
+    }
 }
 
 impl Difference {
@@ -114,16 +140,10 @@ pub(super) fn check_topics(
 
     let mut differences: BTreeMap<Difference, Vec<&String>> = BTreeMap::new();
     let mut unsupported = Vec::new();
-    let mut compacted = Vec::new();
-    let mut compacted_by_default = Vec::new();
     for (name, &source_replicas) in &survey.topics {
-        let Some(DescribedConfigs { overrides, effective: original }) = originals.of(name) else { continue };
-        if has_policy(original, "compact") {
-            compacted.push(name);
-            if !overrides.contains_key(CLEANUP_POLICY) && !options.configs.contains_key(CLEANUP_POLICY) {
-                compacted_by_default.push(name);
-            }
-        }
+        let Some(described @ DescribedConfigs { overrides, effective: original }) = originals.of(name) else {
+            continue;
+        };
         let (copied, omitted): (Configs, Configs) =
             overrides.clone().into_iter().partition(|(key, value)| !is_local_key(key) && is_supported(key, value));
         let omitted = omitted.iter().filter(|(key, _)| !key.starts_with("mirror."));
@@ -137,18 +157,7 @@ pub(super) fn check_topics(
             {
                 let is_weaker = keeps_fewer_records(key, original, &copy, source_replicas);
                 let risk = if is_weaker { Risk::LosesRecords } else { Risk::Differs };
-                let mut all_overrides =
-                    [overrides, &options.configs].into_iter().chain(existing.map(|it| it.overrides));
-                let is_copied = overrides.contains_key(key) && !options.configs.contains_key(key);
-                let remedy = if key == CLEANUP_POLICY && is_copied && has_policy(original, "compact") {
-                    Remedy::Mirror
-                } else if all_overrides.any(|configs| configs.contains_key(key)) {
-                    Remedy::TargetTopic
-                } else if is_unsafe_default(key, from, &copy) {
-                    Remedy::SourceTopic
-                } else {
-                    Remedy::Default
-                };
+                let remedy = Remedy::choose(key, described, &copy, existing, options);
                 let difference = Difference { key, original: from.clone(), copied: to.clone(), risk, remedy };
                 differences.entry(difference).or_default().push(name);
             }
@@ -161,11 +170,7 @@ pub(super) fn check_topics(
         "These topic configs are not copied, because Sakia does not have them or they name the source's brokers";
     let fix = "`sakia settings` lists the configs that Sakia has.";
     findings.add("unsupported-configs", Risk::Differs, message, fix, unsupported);
-    let message = "The source compacts these topics by default. Their copies are neither compacted nor backed up \
-                   before the promotion";
-    let fix = "For a mirror that runs for long, set cleanup.policy on the topics in the source, to its current value.";
-    findings.add("default-compaction", Risk::Differs, message, fix, compacted_by_default);
-    check_cleaner(&mut clusters.source, compacted, findings);
+    check_compaction(&mut clusters.source, &names, &originals, options, findings);
     originals.errors().next().map_or(Ok(()), |error| Err(CopyError::at_source(error)))
 }
 
@@ -176,12 +181,33 @@ fn is_unsafe_default(key: &str, value: &str, copy: &Configs) -> bool {
     keeps_fewer_records(key, copy, &proposed, usize::MAX)
 }
 
-/// Lists the source's `compacted` topics if its log cleaner is disabled. If its broker configs are unreadable, only
-/// [`check_brokers`] reports that.
-fn check_cleaner(source: &mut ClusterClient, compacted: Vec<&String>, findings: &mut Findings) {
+/// Lists the compacted topics whose copies will be compacted later than their sources, or more.
+///
+/// If the source's broker configs are unreadable, only [`check_brokers`] reports that.
+fn check_compaction(
+    source: &mut ClusterClient,
+    topics: &[&str],
+    originals: &ClusterConfigs,
+    options: &TopicOptions,
+    findings: &mut Findings,
+) {
+    let mut compacted = Vec::new();
+    let mut compacted_by_default = Vec::new();
+    for &name in topics {
+        let Some(original) = originals.of(name).filter(|it| has_policy(it.effective, "compact")) else { continue };
+        compacted.push(name);
+        if !original.overrides.contains_key(CLEANUP_POLICY) && !options.configs.contains_key(CLEANUP_POLICY) {
+            compacted_by_default.push(name);
+        }
+    }
     if compacted.is_empty() {
         return;
     }
+    let message = "The source compacts these topics by default. Their copies are neither compacted nor backed up \
+                   before the promotion";
+    let fix = "For a mirror that runs for long, set cleanup.policy on the topics in the source, to its current value.";
+    findings.add("default-compaction", Risk::Differs, message, fix, compacted_by_default);
+
     let configs = broker_configs(source, &["log.cleaner.enable", "log.cleaner.threads"]).unwrap_or_default();
     if configs.values().any(|value| value == "false" || value == "0") {
         let message = "The source's cleaner is disabled, so these topics may have values that the target removes";
@@ -213,27 +239,32 @@ pub(super) fn check_default_retention(
     target: &mut ClusterClient,
     topics: &[String],
     findings: &mut Findings,
-) -> Result<(), ClientError> {
+) -> Result<(), CopyError> {
     let names = Vec::from_iter(topics.iter().map(String::as_str));
-    let overrides = target.on_any_broker(|client| client.configs_of_topics(&names, None))?;
     let keys = ["retention.ms", "retention.bytes", CLEANUP_POLICY];
-    let effective = target.on_any_broker(|client| client.configs_of_topics(&names, Some(&keys)))?;
+    let copies = ClusterConfigs::describe(target, &names, &keys).map_err(|error| CopyError::at_target(&error))?;
+    if let Some(error) = copies.errors().next() {
+        return Err(CopyError::at_target(error));
+    }
     let keeps_everything = Configs::from([(CLEANUP_POLICY.to_owned(), "delete".to_owned())]);
+    let removes_records = |key, copy: &Configs| keeps_fewer_records(key, &keeps_everything, copy, 0);
     for key in keys {
-        let limited = effective.iter().filter(|(name, configs)| {
-            keeps_fewer_records(key, &keeps_everything, configs, 0)
-                && overrides.get(*name).is_none_or(|it| !it.contains_key(key))
-        });
+        // The source may have compacted a topic instead, so the default policy is a risk if any limit comes with it.
+        let limits = if key == CLEANUP_POLICY { &keys[..] } else { &[key] };
+        let is_limited = |copy: DescribedConfigs<'_>| {
+            !copy.overrides.contains_key(key) && limits.iter().any(|limit| removes_records(limit, copy.effective))
+        };
+        let limited = topics.iter().filter(|name| copies.of(name).is_some_and(is_limited));
         let message = format!("The target's default {key} will apply to these topics, and the source's is not known");
         let fix = if key == CLEANUP_POLICY {
-            // Another default would apply retention to the target's other compacted topics.
-            "Unless the source compacted them, first set cleanup.policy=delete together with the source's \
-             retention.ms and retention.bytes, with `sakia topic alter`."
+            // Another default would also change the target's other topics.
+            "If the source's differs, first set it together with the source's retention.ms and retention.bytes, with \
+             `sakia topic alter`."
                 .to_owned()
         } else {
             format!("If the source kept records for longer, first set log.{key} with `sakia config alter --cluster`.")
         };
-        findings.add(key, Risk::LosesRecords, &message, &fix, limited.map(|(name, _)| name));
+        findings.add(key, Risk::LosesRecords, &message, &fix, limited);
     }
     Ok(())
 }

@@ -135,7 +135,7 @@ pub(crate) fn check_promotion(clusters: &mut Clusters, topics: Vec<String>) -> V
 pub(crate) fn check_without_source(target: &mut ClusterClient, topics: &[String]) -> Vec<Finding> {
     let mut findings = Findings::default();
     let result = configs::check_default_retention(target, topics, &mut findings);
-    findings.add_failure("topic configs", Risk::LosesRecords, result.map_err(|error| CopyError::at_target(&error)));
+    findings.add_failure("topic configs", Risk::LosesRecords, result);
     findings.0
 }
 

@@ -27,7 +27,7 @@ impl LogDir {
         self.shortfall(FILLING_FREE_PERCENT) > 0
     }
 
-    /// Returns the bytes that the directory must give up to have `percent` free.
+    /// Returns the bytes that the log directory must give up to have `percent` free.
     pub(super) fn shortfall(&self, percent: u64) -> u64 {
         (self.total_bytes / 100 * percent).saturating_sub(self.free_bytes)
     }
@@ -41,10 +41,10 @@ impl LogDir {
     }
 }
 
-/// Returns the bytes that a step may add to a broker, which may put them into any of its directories.
+/// Returns the bytes that a step may add to a broker, which may put them into any of its log directories.
 ///
-/// A directory may fall below the reserve if another one has space, because the rebalancer then moves the bytes there.
-/// It keeps at least half of its free space.
+/// A log directory may fall below the reserve if another one has space, because the rebalancer then moves the bytes
+/// there. It keeps at least half of its free space.
 fn broker_spare_bytes(log_dirs: &[LogDir], broker: i32) -> u64 {
     let usable = log_dirs.iter().filter(|dir| dir.broker == broker && !dir.is_cordoned);
     let largest = usable.clone().map(LogDir::spare_bytes).max().unwrap_or(0);
@@ -55,7 +55,7 @@ pub(super) struct Step<'a> {
     /// The cluster after the moves so far.
     pub layout: Layout<'a>,
     pub observed: &'a Observation,
-    /// The sizes of the replicas in filling directories, which eviction has not been able to reduce.
+    /// The sizes of the replicas in filling log directories, which eviction has not been able to reduce.
     unevictable_bytes: BTreeMap<usize, u64>,
     /// For each broker, the space that the reassignments in progress leave.
     spare_bytes: Vec<u64>,
