@@ -212,11 +212,18 @@ def test_promotion_without_a_source_lists_topics_that_it_may_have_compacted(sand
     source.create("limited", configs={"retention.ms": 86_400_000})
     source.create("unlimited", configs={"retention.ms": -1})
     source.create("explicit", configs={"retention.ms": 86_400_000, "cleanup.policy": "delete"})
-    topics = ["limited", "unlimited", "explicit"]
+    plain = [f"plain-{index:02}" for index in range(25)]
+    for name in plain:
+        source.create(name)
+    topics = ["limited", "unlimited", "explicit", *plain]
     start_mirror(sandbox, source.address, cluster, *topics, "--no-acls")
     wait_until_copied(cluster, source.address, topics)
+    # The complete list comes before the confirmation.
+    with pytest.raises(CommandError, match=f"(?s){plain[-1]}.*--yes"):
+        cluster.admin("mirror", "promote", "--all", "--force")
     accepted = cluster.admin("mirror", "promote", "--all", "--force", "--yes")["accepted"]
-    assert [(finding["id"], finding["items"]) for finding in accepted] == [("cleanup.policy", ["limited"])]
+    listed = {finding["id"]: finding["items"] for finding in accepted}
+    assert listed == {"retention.ms": plain, "cleanup.policy": ["limited", *plain]}
 
 
 def test_check_says_what_it_may_not_see(sandbox, source, cluster):
@@ -356,6 +363,13 @@ def test_check_lists_the_acls_that_only_the_target_has(source, cluster):
         return mirror_findings(cluster, source.address, "guarded")["additional-denials"]["items"]
 
     wait_for("the comment", lambda: [item.startswith("# may widen") for item in denials()] == [True], 30)
+    # A principal that may not alter the cluster after all is no administrator.
+    cluster.admin("acl", "create", *"--principal admin --operation alter --cluster --deny".split())
+
+    def grants():
+        return mirror_findings(cluster, source.address, "guarded")["additional-acls"]["items"]
+
+    wait_for("the grant", lambda: any("User:admin" in item for item in grants()), 30)
 
 
 def test_promotion_of_many_partitions_and_groups_is_complete(sandbox, source, cluster):

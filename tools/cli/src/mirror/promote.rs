@@ -84,7 +84,9 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         missing.insert(error.to_string());
     }
     let findings = accepted_risks(&mut promotion, args)?;
-    eprint!("{}", check::describe(&findings, check::Detail::Abbreviated));
+    // Without the source, `sakia mirror check` cannot list the rest.
+    let detail = if args.force { check::Detail::Complete } else { check::Detail::Abbreviated };
+    eprint!("{}", check::describe(&findings, detail));
     let risk = if args.force { "even if records are missing" } else { "once they are complete" };
     args.confirm.confirm(&format!("Stop mirroring {} for good, {risk}?", abbreviate(&topics, ", ")))?;
 

@@ -258,8 +258,8 @@ pub(super) fn check_default_retention(
         let message = format!("The target's default {key} will apply to these topics, and the source's is not known");
         let fix = if key == CLEANUP_POLICY {
             // Another default would also change the target's other topics.
-            "If the source's differs, first set it together with the source's retention.ms and retention.bytes, with \
-             `sakia topic alter`."
+            "First set the source's cleanup.policy, retention.ms, retention.bytes, delete.retention.ms and \
+             min.compaction.lag.ms where they differ, in one `sakia topic alter`."
                 .to_owned()
         } else {
             format!("If the source kept records for longer, first set log.{key} with `sakia config alter --cluster`.")
