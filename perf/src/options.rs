@@ -34,11 +34,6 @@ impl Options {
         self.sakia.clone().unwrap_or_else(|| target_dir().join("release/sakia"))
     }
 
-    /// Returns the same options for another binary.
-    pub(crate) fn with_sakia(&self, binary: PathBuf) -> Self {
-        Self { sakia: Some(binary), ..self.clone() }
-    }
-
     pub(crate) fn libs(&self) -> PathBuf {
         self.libs.clone().unwrap_or_else(|| target_dir().join("kafka-libs"))
     }

@@ -53,6 +53,8 @@ impl Product {
 #[derive(Clone)]
 pub(crate) struct ClusterSpec {
     pub(crate) product: Product,
+    /// The binary of Sakia's nodes, if it is not the one under test. That one still runs the bucket.
+    pub(crate) node_binary: Option<PathBuf>,
     pub(crate) brokers: usize,
     /// The CPUs to use, if the broker is to have one to itself.
     pub(crate) pinning: Option<CpuSets>,
@@ -68,6 +70,7 @@ impl ClusterSpec {
     pub(crate) fn sakia(configs: &[&str]) -> Self {
         Self {
             product: Product::Sakia,
+            node_binary: None,
             brokers: 2,
             pinning: None,
             bucket_option: Some("--profile=s3-express".to_owned()),
@@ -137,6 +140,7 @@ impl Cluster {
         if let Some(profile) = &spec.bucket_option {
             cluster.start_bucket(options, bucket_port, profile, &other_cpus)?;
         }
+        let node_binary = spec.node_binary.clone().unwrap_or_else(|| options.sakia());
         for id in CONTROLLER_ID..=spec.brokers {
             let port = ports[2 * id];
             let http_port = ports[2 * id + 1];
@@ -154,7 +158,7 @@ impl Cluster {
             write_file(&file, properties + &spec.configs.join("\n"))?;
             let command = match &jars {
                 Some(jars) => jars.prepare_node(&file)?,
-                None => sakia_command(options, &["server", "--config", &file.to_string_lossy()])?,
+                None => sakia_command(&node_binary, &["server", "--config", &file.to_string_lossy()])?,
             };
             let cpus = if id == CONTROLLER_ID { &other_cpus } else { &broker_cpus };
             let process = Process::start(&command, cpus, log_dir.with_extension("log"))?;
@@ -178,7 +182,7 @@ impl Cluster {
     fn start_bucket(&mut self, options: &Options, port: u16, profile: &str, cpus: &str) -> Result<(), BenchError> {
         let data = self.bucket_dir.insert(TempDir::create_in(Path::new("/dev/shm"))?).path();
         let port_text = port.to_string();
-        let mut command = sakia_command(options, &["bucket", "--port", &port_text, profile])?;
+        let mut command = sakia_command(&options.sakia(), &["bucket", "--port", &port_text, profile])?;
         command.arg("--data").arg(data);
         self.services.push(Process::start(&command, cpus, self.dir().join("bucket.log"))?);
         self.wait_for_listener("the bucket listens", port)
@@ -189,7 +193,8 @@ impl Cluster {
         let [port] = free_ports::<1>()?;
         let address = format!("127.0.0.1:{port}");
         let broker = self.brokers[0].address.to_string();
-        let command = sakia_command(options, &["console", "--listen", &address, "--bootstrap-server", &broker])?;
+        let command =
+            sakia_command(&options.sakia(), &["console", "--listen", &address, "--bootstrap-server", &broker])?;
         self.services.push(Process::start(&command, &CpuSets::detect()?.all, self.dir().join("console.log"))?);
         self.wait_for_listener("the console listens", port)?;
         Ok(format!("http://{address}"))
@@ -285,9 +290,8 @@ fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> Str
     properties
 }
 
-/// Returns a command that runs the binary under test with the bucket's credentials.
-pub(crate) fn sakia_command(options: &Options, args: &[&str]) -> Result<Command, BenchError> {
-    let path = options.sakia();
+/// Returns a command that runs the `sakia` binary at `path` with the bucket's credentials.
+pub(crate) fn sakia_command(path: &Path, args: &[&str]) -> Result<Command, BenchError> {
     let binary = path.canonicalize().map_err(|error| {
         BenchError::invalid(format!("{}: {error}; run `cargo build --release` or pass --sakia", path.display()))
     })?;

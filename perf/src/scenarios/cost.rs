@@ -51,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
 fn machine_dollars(options: &Options) -> Result<f64, BenchError> {
     let rate = format!("{:.3}", f64::from(RATE_MB) * 1e6 / f64::from(1 << 20));
     let args = ["cost", "model", "--json", "--disk-hours", "12", "--record-mib-per-second", &rate];
-    let output = output_of(&mut sakia_command(options, &args)?)?;
+    let output = output_of(&mut sakia_command(&options.sakia(), &args)?)?;
     let model: Value = serde_json::from_str(&output).unwrap_or_default();
     let dollars = |name: &str| {
         let line = model["dollars_per_month"].as_array().into_iter().flatten().find(|line| line["name"] == name);

@@ -97,7 +97,7 @@ fn address(cluster: &Cluster) -> String {
 }
 
 fn sakia_mirror(source: &Cluster, target: &Cluster, options: &Options) -> Result<Command, BenchError> {
-    sakia_command(options, &["mirror", "run", "--source", &address(source), "-b", &address(target)])
+    sakia_command(&options.sakia(), &["mirror", "run", "--source", &address(source), "-b", &address(target)])
 }
 
 /// MirrorMaker gets large batches, and neither copies groups nor uses transactions, all of which saves it CPU time.

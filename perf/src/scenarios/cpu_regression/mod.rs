@@ -12,7 +12,7 @@
 
 mod reference;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -89,17 +89,18 @@ impl Cost {
     }
 }
 
-/// The clusters of one binary.
+/// The clusters of one binary. The buckets of both binaries are the same program, so that only the nodes differ.
 struct Clusters {
     single: Cluster,
     replicated: Cluster,
 }
 
 impl Clusters {
-    fn start(options: &Options) -> Result<Self, BenchError> {
+    fn start(binary: &Path, options: &Options) -> Result<Self, BenchError> {
+        let start = |spec| Cluster::start(&ClusterSpec { node_binary: Some(binary.to_owned()), ..spec }, options);
         Ok(Self {
-            single: Cluster::start(&ClusterSpec::without_bucket(Product::Sakia, 1, &[]), options)?,
-            replicated: Cluster::start(&ClusterSpec::sakia(&[]), options)?,
+            single: start(ClusterSpec::without_bucket(Product::Sakia, 1, &[]))?,
+            replicated: start(ClusterSpec::sakia(&[]))?,
         })
     }
 }
@@ -111,7 +112,7 @@ pub(crate) fn run(args: &CpuArgs, options: &Options) -> Result<(), BenchError> {
         None => reference::find_or_build()?,
     };
     println!("comparing {} with {}", options.sakia().display(), reference.display());
-    let costs = measure_costs(reference, options)?;
+    let costs = measure_costs(&reference, options)?;
     for (name, cost) in &costs {
         let change = format!("{name}, {:.2} to {:.2} µs", cost.reference * 1e6, cost.tested * 1e6);
         AtMost(TOLERANCE_PERCENT).print(&format!("{change:<68}"), cost.increase_percent(), "%");
@@ -120,11 +121,11 @@ pub(crate) fn run(args: &CpuArgs, options: &Options) -> Result<(), BenchError> {
 }
 
 /// Returns the name and the median cost of each figure of each case.
-fn measure_costs(reference: PathBuf, options: &Options) -> Result<Vec<(String, Cost)>, BenchError> {
+fn measure_costs(reference: &Path, options: &Options) -> Result<Vec<(String, Cost)>, BenchError> {
     // The clusters inherit the affinity, so each broker has one shard.
     pin_this_process(&CpuSets::detect()?.broker)?;
-    let mut reference = Clusters::start(&options.with_sakia(reference))?;
-    let mut tested = Clusters::start(options)?;
+    let mut reference = Clusters::start(reference, options)?;
+    let mut tested = Clusters::start(&options.sakia(), options)?;
     let turns = take_turns(options.full_or_quick(TURNS, 1), CASES.len(), |index| {
         let case = &CASES[index];
         Ok((case.run_turn(&mut reference, options)?, case.run_turn(&mut tested, options)?))
