@@ -226,6 +226,50 @@ def test_promotion_without_a_source_lists_topics_that_it_may_have_compacted(sand
     assert listed == {"retention.ms": plain, "cleanup.policy": ["limited", *plain]}
 
 
+def test_forced_promotion_lists_the_default_retention_of_topics_that_the_source_has_lost(sandbox, source, cluster):
+    topics = ["dropped", "intact", "replaced"]
+    for name in topics:
+        source.create(name)
+    mirror = start_mirror(sandbox, source.address, cluster, *topics, "--no-acls")
+    wait_until_copied(cluster, source.address, topics)
+    mirror.kill()
+    cluster.cli("topic", "delete", "dropped", "replaced", "--yes", "-b", source.address)
+    source.create("replaced", configs={"retention.ms": 1_000})
+    with pytest.raises(CommandError, match="the source has deleted or recreated dropped"):
+        promote(cluster, source.address, "dropped")
+    accepted = promote(cluster, source.address, "--all", "--force")["accepted"]
+    listed = [finding["items"] for finding in accepted if finding["id"] == "retention.ms"]
+    assert listed == [["dropped", "replaced"], ["intact"]]
+
+
+def test_promotion_stops_if_the_mirror_copies_a_risk_at_the_last_moment(sandbox, source, cluster):
+    source.create("drifting", configs={"retention.ms": -1})
+    produce({"bootstrap.servers": source.address}, "drifting", range(5), timestamp=1_000)
+    with open_consumer(source.address, "drifting") as consumer:
+        offsets = [TopicPartition("drifting", 0, 1)]
+        wait_for("the commit", lambda: consumer.commit(offsets=offsets, asynchronous=False), 60, KafkaException)
+        # The last copy of the offsets waits for this transaction.
+        producer = Producer({"bootstrap.servers": source.address, "transactional.id": "drifting"})
+        producer.init_transactions(60)
+        producer.begin_transaction()
+        producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), 60)
+    mirror = start_mirror(sandbox, source.address, cluster, "drifting")
+    wait_until_copied(cluster, source.address, ["drifting"])
+    with ThreadPoolExecutor() as pool:
+        promotion = pool.submit(promote, cluster, source.address, "drifting")
+        # A promotion that is slower than this sees the change in an earlier check.
+        time.sleep(5)
+        cluster.cli("topic", "alter", "drifting", "--delete", "retention.ms", "--yes", "-b", source.address)
+        wait_for("the mirror to copy the change", lambda: "retention.ms=(default)" in mirror.log(), 15)
+        producer.commit_transaction(60)
+        with pytest.raises(CommandError, match=r"(?s)resolve these findings.*\[retention.ms\]"):
+            promotion.result(60)
+    cluster.admin("config", "alter", "--cluster", "log.retention.ms=-1")
+    wait_for("the default", lambda: "retention.ms" not in mirror_findings(cluster, source.address, "drifting"), 30)
+    assert promote(cluster, source.address, "drifting")["promoted"] == ["drifting"]
+    assert len(read_records(cluster.bootstrap, "drifting")) == 5
+
+
 def test_check_says_what_it_may_not_see(sandbox, source, cluster):
     source.create("secret")
     properties = sandbox.write_properties("app", source.app)

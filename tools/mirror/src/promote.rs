@@ -19,7 +19,8 @@ use crate::check::{check_promotion, check_without_source};
 use crate::offsets::{CopiedGroups, OffsetSync};
 use crate::position::{CopyError, Position, locate};
 use crate::target::{
-    LeaderState, TargetTopics, describe_topics, partitions_of, retry_unless, selected_topics, source_identity,
+    LeaderState, TargetTopic, TargetTopics, describe_topics, partitions_of, retry_unless, selected_topics,
+    source_identity,
 };
 use crate::{Clusters, Finding, MirrorError, NamePattern, RETRY_TIMEOUT, TopicSelection, fence, target};
 
@@ -93,12 +94,28 @@ impl Promotion {
     }
 
     /// Returns the differences between the clusters that would lose records, widen access or lock clients out.
-    pub fn risks(&mut self) -> Vec<Finding> {
+    ///
+    /// A promotion that `is_forced` also includes the topics that the source no longer has, so their risks are added.
+    pub fn risks(&mut self, is_forced: bool) -> Vec<Finding> {
         let topics = self.topics();
-        match &mut self.clusters {
-            Some(clusters) => check_promotion(clusters, topics),
-            None => check_without_source(&mut self.client, &topics),
+        let mut findings = self.clusters.as_mut().map_or_else(Vec::new, |clusters| check_promotion(clusters, topics));
+        if is_forced {
+            let topics = self.topics_without_source();
+            findings.splice(..0, check_without_source(&mut self.client, &topics));
         }
+        findings
+    }
+
+    /// Returns the topics that the source has deleted or recreated, or all topics if the source does not respond.
+    fn topics_without_source(&mut self) -> Vec<String> {
+        let Some(Ok(metadata)) = self.clusters.as_mut().map(|clusters| clusters.source.refresh(None)) else {
+            return self.topics();
+        };
+        let sources = selected_topics(&metadata, &self.selection);
+        let is_lost = |name: &str, copy: &TargetTopic| {
+            sources.get(name).is_none_or(|source| source_identity(&metadata, source) != copy.source)
+        };
+        self.topics.iter().filter(|(name, copy)| is_lost(name, copy)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Denies all writes to the topics in the source.

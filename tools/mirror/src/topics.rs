@@ -264,7 +264,9 @@ fn safe_changes(
         return (changes, None);
     }
     let is_default = |key: &str| !copy.overrides.contains_key(key) && !changes.contains_key(key);
-    let is_weaker = |key: &str| limit(copy.effective, key) < limit(source.effective, key);
+    // As in `check`, a config that the source does not have is not compared.
+    let is_weaker =
+        |key: &str| source.effective.contains_key(key) && limit(copy.effective, key) < limit(source.effective, key);
     let harmful_default = COMPACTION_DELAYS.into_iter().find(|key| is_default(key) && is_weaker(key));
     if harmful_default.is_some() {
         changes.remove(CLEANUP_POLICY);
@@ -381,6 +383,15 @@ mod tests {
         let copy = DescribedConfigs { overrides: &configs(""), effective: &configs("delete.retention.ms=1") };
         let options = TopicOptions { replication_factor: None, configs: configs("delete.retention.ms=9") };
         assert_eq!(safe_changes(source, copy, &options), (BTreeMap::new(), Some("delete.retention.ms")));
+    }
+
+    #[test]
+    fn policy_is_copied_from_a_source_that_has_no_compaction_delays() {
+        let source = configs("cleanup.policy=compact");
+        let source = DescribedConfigs { overrides: &source, effective: &source };
+        let copy = DescribedConfigs { overrides: &configs(""), effective: &configs("min.compaction.lag.ms=0") };
+        let changes = BTreeMap::from([(CLEANUP_POLICY.to_owned(), Some("compact".to_owned()))]);
+        assert_eq!(safe_changes(source, copy, &TopicOptions::default()), (changes, None));
     }
 
     #[test]

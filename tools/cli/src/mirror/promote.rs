@@ -83,7 +83,7 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         }
         missing.insert(error.to_string());
     }
-    let findings = accepted_risks(&mut promotion, args)?;
+    let findings = accepted_risks(&mut promotion, args).map_err(not_promoted)?;
     // Without the source, `sakia mirror check` cannot list the rest.
     let detail = if args.force { check::Detail::Complete } else { check::Detail::Abbreviated };
     eprint!("{}", check::describe(&findings, detail));
@@ -98,6 +98,16 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
     missing.extend(readiness.missing.iter().cloned());
     let arrived = promotion.fence().map_err(|error| interrupted(&error, &missing))?;
     missing.extend(arrived);
+    if !args.force {
+        // Until it was fenced, the mirror may have copied another change of the source.
+        accepted_risks(&mut promotion, args).map_err(|error| {
+            CliError::failed(format!(
+                "mirroring has stopped, but the topics are not writable yet. Change the target as needed and run the \
+                 command again, with --force if the source is lost: {error}{}",
+                missing_lines(&missing)
+            ))
+        })?;
+    }
     let markers = promotion.finish().map_err(|error| interrupted(&error, &missing))?;
 
     let (warnings, accepted): (Vec<_>, Vec<_>) = findings.iter().partition(|finding| finding.risk == Risk::Differs);
@@ -142,7 +152,7 @@ fn prepare(
     }
     if !args.force {
         // A config or an ACL may have changed during the wait.
-        accepted_risks(promotion, args)?;
+        accepted_risks(promotion, args).map_err(not_promoted)?;
     }
     match promotion.copy_offsets(&readiness, &args.groups) {
         Ok(copied) => Ok((readiness, copied)),
@@ -156,25 +166,28 @@ fn prepare(
 
 /// Returns the findings of the promotion, or fails unless the arguments accept all that lose records or widen access.
 fn accepted_risks(promotion: &mut Promotion, args: &PromoteArgs) -> Result<Vec<Finding>, CliError> {
-    let mut findings = promotion.risks();
+    let mut findings = promotion.risks(args.force);
     let is_blocking = |finding: &Finding| finding.risk != Risk::Differs && !args.accept.contains(&finding.id);
     if args.force || !findings.iter().any(is_blocking) {
         return Ok(findings);
     }
     findings.retain(is_blocking);
     let list = check::describe(&findings, check::Detail::Abbreviated);
-    Err(not_promoted(format!("resolve these findings, or pass --accept ID for each\n\n{}", list.trim_end())))
+    Err(CliError::failed(format!("resolve these findings, or pass --accept ID for each\n\n{}", list.trim_end())))
 }
 
 fn not_promoted(reason: impl Display) -> CliError {
     CliError::failed(format!("nothing was promoted: {reason}"))
 }
 
-/// Returns the error for a promotion that has stopped halfway, with the records that are missing. The next attempt may
-/// not report them, because a copy with new abort markers can no longer be compared with its source.
 fn interrupted(error: &MirrorError, missing: &BTreeSet<String>) -> CliError {
-    let lines = if missing.is_empty() { String::new() } else { format!("\nmissing: {}", abbreviate(missing, "\n  ")) };
-    CliError::failed(format!("{error}; run the command again to finish{lines}"))
+    CliError::failed(format!("{error}; run the command again to finish{}", missing_lines(missing)))
+}
+
+/// Lists the missing records for the error of a promotion that has stopped halfway. The next attempt may not report
+/// them, because a copy with new abort markers can no longer be compared with its source.
+fn missing_lines(missing: &BTreeSet<String>) -> String {
+    if missing.is_empty() { String::new() } else { format!("\nmissing: {}", abbreviate(missing, "\n  ")) }
 }
 
 /// Returns a line that says why records are still missing.
