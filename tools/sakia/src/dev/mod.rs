@@ -192,7 +192,13 @@ fn start_and_monitor(
     credentials: Option<&Credentials>,
     events: &Receiver<StopEvent>,
 ) -> Result<(), CliError> {
-    for member in ClusterProcess::ALL.into_iter().filter(|member| *member != ClusterProcess::Console) {
+    let is_listening = |member| TcpStream::connect((Ipv4Addr::LOCALHOST, layout.port(member))).is_ok();
+    // The bucket starts first, because a broker that cannot reach it waits for seconds before it probes it again.
+    processes.push(Process::start(ClusterProcess::Bucket, layout, args)?);
+    if !wait_until_ready(processes, layout, events, &[ClusterProcess::Bucket], is_listening)? {
+        return Ok(());
+    }
+    for member in ClusterProcess::ALL.into_iter().filter(|member| member.node().is_some()) {
         processes.push(Process::start(member, layout, args)?);
     }
     let connector = secure::node_connector(layout)?;
@@ -205,7 +211,6 @@ fn start_and_monitor(
     }
     // The console starts last, because it logs in as one of those users.
     processes.push(Process::start(ClusterProcess::Console, layout, args)?);
-    let is_listening = |member| TcpStream::connect((Ipv4Addr::LOCALHOST, layout.port(member))).is_ok();
     if !wait_until_ready(processes, layout, events, &[ClusterProcess::Console], is_listening)? {
         return Ok(());
     }
