@@ -28,7 +28,7 @@ VALUE_BYTES = 4_000
 # The first half of the records is tiered before the consumer starts. The second half is produced while it reads.
 RECORDS = scaled(12_000, gate=6_000)
 SEGMENT_BYTES = scaled(2 << 20, gate=1 << 20)
-# `sakia dev` measures the bucket's latency with GETs of its own before the brokers start.
+# `sakia dev` measures the bucket's latency with GETs of its own when it starts.
 DEV_PROBE_GETS, DEV_PROBE_BYTES = 6, 400_000
 
 

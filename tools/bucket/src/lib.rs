@@ -86,12 +86,13 @@ pub enum BucketError {
 /// [`BucketError::Listen`] if the address cannot be bound, [`BucketError::Data`] if the data directory cannot be
 /// opened, or [`BucketError::Runtime`] if a runtime or a thread cannot be started.
 pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
+    // Indexing a large directory takes seconds, during which the port must not accept connections.
+    let disk = Disk::open(&config.data, &config.buckets);
+    let disk = disk.map_err(|error| BucketError::Data { dir: config.data.clone(), error })?;
     let listen = |error| BucketError::Listen { address: config.listen, error };
     let listener = std::net::TcpListener::bind(config.listen).map_err(listen)?;
     listener.set_nonblocking(true).map_err(listen)?;
     let address = listener.local_addr().map_err(listen)?;
-    let disk = Disk::open(&config.data, &config.buckets);
-    let disk = disk.map_err(|error| BucketError::Data { dir: config.data.clone(), error })?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(BucketError::Runtime)?;
     let count = std::thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX);
