@@ -55,8 +55,9 @@ def _request_counts(cluster):
     for verb, name in REQUEST_METRICS.items():
         by_purpose = cluster.metric_by_label(name, "purpose")
         counts[verb] = by_purpose.total()
+        counts[f"probe {verb}"] = by_purpose["probe"]
         expected = by_purpose[STEADY_STATE_PURPOSES[verb]] + by_purpose[KEEPALIVE_PURPOSE] + by_purpose["backup"]
-        counts[f"unexpected {verb}"] = counts[verb] - expected
+        counts[f"unexpected {verb}"] = counts[verb] - expected - by_purpose["probe"]
     # If the second attempt of a hedged PUT finds the object, the broker reads it back to check that it is its own.
     counts["hedged puts"] = cluster.metric('sakia_wal_hedged_requests_total{verb="put"}')
     counts["read-backs"] = cluster.metric_by_label(REQUEST_METRICS["get"], "purpose")["wal"]
@@ -65,6 +66,7 @@ def _request_counts(cluster):
     counts["multi-partition objects"] = cluster.metric("sakia_wal_multi_partition_objects_total")
     counts["fallbacks"] = cluster.metric(FALLBACKS)
     ledger = cluster.ledger()
+    counts["failed requests"] = sum(ledger[verb].get("5xx", 0) for verb in REQUEST_METRICS)
     return counts | {f"ledger {verb}": sum(ledger[verb].values()) for verb in REQUEST_METRICS}
 
 
@@ -93,6 +95,8 @@ def assert_efficient_remote_wal(cluster, topic):
     delta = eventually(counts_matching_ledger, 20)
     for verb, name in REQUEST_METRICS.items():
         assert not delta[f"unexpected {verb}"], f"{verb} requests so far: {cluster.metric_by_label(name, 'purpose')}"
+        # The bucket fails an occasional request, as S3 does. The broker then checks it with one request of each kind.
+        assert delta[f"probe {verb}"] <= delta["failed requests"], delta
     assert delta["read-backs"] <= delta["hedged puts"], delta
     assert delta["multi-partition objects"] > 0 and delta["get"] > 0, delta
     # Both ratios depend on the speed of the client and the brokers, so only an optimized build has to meet them.
