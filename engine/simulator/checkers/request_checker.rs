@@ -40,6 +40,8 @@ pub struct RequestChecker {
     requests: Arc<Mutex<BTreeMap<RequestKind, Requests>>>,
     /// The WAL objects whose PUT has failed and has not succeeded since. Each one is a gap in its stream.
     missing_objects: Arc<Mutex<BTreeSet<ObjectKey>>>,
+    /// The prefixes of the streams that each host has tried to seal since the last check. Each stands for a failover.
+    sealed_streams: Arc<Mutex<BTreeMap<String, BTreeSet<String>>>>,
 }
 
 #[derive(Default)]
@@ -57,34 +59,38 @@ impl RequestChecker {
     /// Forgets the requests since the last check.
     pub fn reset(&self) {
         self.requests.lock().expect("lock is not poisoned").clear();
+        self.sealed_streams.lock().expect("lock is not poisoned").clear();
     }
 
     /// Checks the requests since the last check.
     pub fn check(&self) {
         let requests = std::mem::take(&mut *self.requests.lock().expect("lock is not poisoned"));
+        let sealed_streams = std::mem::take(&mut *self.sealed_streams.lock().expect("lock is not poisoned"));
         for ((host, purpose, verb), Requests { count, objects }) in requests {
             let objects = objects.len();
+            let failovers = sealed_streams.get(&host).map_or(1, BTreeSet::len);
             info!(host, ?purpose, ?verb, count, objects, "store requests since the previous step");
             if count > EXTRA_REQUESTS_MAX {
                 coverage::on_check(Check::RequestsPerObject);
             }
             assert!(
-                count <= self.requests_max(purpose, objects) + EXTRA_REQUESTS_MAX,
+                count <= self.requests_max(purpose, objects, failovers) + EXTRA_REQUESTS_MAX,
                 "too many store requests per object: {host} sent {count} of type {verb:?} for {objects} objects, for \
                  the purpose {purpose:?}"
             );
         }
     }
 
-    /// Returns the number of requests that is allowed for `objects` objects.
-    fn requests_max(&self, purpose: Purpose, objects: usize) -> usize {
+    /// Returns the number of requests that is allowed for `objects` objects, while a broker recovers from `failovers`.
+    fn requests_max(&self, purpose: Purpose, objects: usize, failovers: usize) -> usize {
         let has_gap = !self.missing_objects.lock().expect("lock is not poisoned").is_empty();
         match purpose {
             // A follower needs one GET, and a second one for the partitions that start to catch up later. Those that
             // must truncate first can start later still, and download their first read-ahead window a third time.
             Purpose::Follower if !has_gap => 2 * objects + objects.min(FIRST_WINDOW_OBJECTS),
             // A log that is far behind has the heads read a second time, so that it does not delay other recoveries.
-            Purpose::Recovery if objects > SHORT_REPLAY_OBJECTS => 4 * objects,
+            // For the same reason, each failover has scans of its own, which can reach back into the same stream.
+            Purpose::Recovery if objects > SHORT_REPLAY_OBJECTS => (2 + 2 * failovers) * objects,
             // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
             // head of an object, and its slices for the replay and for the backfill.
             _ => 3 * objects,
@@ -130,6 +136,11 @@ impl ObservedStore {
 
 impl ObjectStore for ObservedStore {
     fn put(&self, put: Put) -> StoreFuture<()> {
+        // Recovery writes nothing but seals.
+        if self.purpose == Purpose::Recovery {
+            let mut sealed_streams = self.checker.sealed_streams.lock().expect("lock is not poisoned");
+            sealed_streams.entry(self.host.clone()).or_default().insert(put.key.stream_prefix().to_owned());
+        }
         self.count(Verb::Put, put.key.clone(), self.inner.put(put))
     }
 

@@ -51,7 +51,8 @@ use crate::tests::failover::failover_matrix;
 /// replica fetches from a backfilling leader that does not know it yet. In seed 3469588508, a consumer that fetches
 /// every four seconds has fallen behind into tiered storage. In seed 2747746286, a deposed leader publishes a short
 /// remote segment after its successor has published a longer one at the same offset. In seed 2747746473, a failover in
-/// object mode waits for a WAL bucket with high latency.
+/// object mode waits for a WAL bucket with high latency. In seed 2200515034, a broker recovers from two failovers at
+/// once, and both scan the same stream.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -76,6 +77,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_067_195_731,
     1_283_048_350,
     1_283_048_603,
+    2_200_515_034,
     2_747_746_286,
     2_747_746_473,
     3_164_109_854,
