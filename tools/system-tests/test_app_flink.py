@@ -50,8 +50,7 @@ def test_running_totals_are_exact_across_crashes_and_restores(sandbox):
     }
     job = start_job(sandbox, cluster, config)
     producer = Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True, "log_level": 0})
-    consumer = sandbox.enter(open_consumer(cluster.bootstrap, "checker", {"isolation.level": "read_committed"}))
-    consumer.assign([TopicPartition("totals", partition, 0) for partition in range(PARTITIONS)])
+    positions = [0] * PARTITIONS
     expected, seen = [], {}
     stop = threading.Event()
 
@@ -67,11 +66,16 @@ def test_running_totals_are_exact_across_crashes_and_restores(sandbox):
             producer.produce("orders", order, partition=n % CUSTOMERS % PARTITIONS)
 
     def check_totals(count):
-        for message in poll_until(consumer, lambda: job.assert_running() or len(seen) >= count, PROGRESS_TIMEOUT):
-            row = json.loads(message.value())
-            assert row["id"] not in seen
-            assert row == expected[row["id"]]
-            seen[row["id"]] = row
+        # No consumer is open while a broker is killed, because librdkafka 2.16 can deadlock if a connection fails while
+        # it validates its position after a leader change.
+        with open_consumer(cluster.bootstrap, "checker", {"isolation.level": "read_committed"}) as consumer:
+            consumer.assign([TopicPartition("totals", partition, offset) for partition, offset in enumerate(positions)])
+            for message in poll_until(consumer, lambda: job.assert_running() or len(seen) >= count, PROGRESS_TIMEOUT):
+                row = json.loads(message.value())
+                assert row["id"] not in seen
+                assert row == expected[row["id"]]
+                seen[row["id"]] = row
+                positions[message.partition()] = message.offset() + 1
 
     def check_progress():
         check_totals(len(expected) + 200)
