@@ -89,8 +89,10 @@ impl RequestChecker {
             // must truncate first can start later still, and download their first read-ahead window a third time.
             Purpose::Follower if !has_gap => 2 * objects + objects.min(FIRST_WINDOW_OBJECTS),
             // A log that is far behind has the heads read a second time, so that it does not delay other recoveries.
-            // For the same reason, each failover has scans of its own, which can reach back into the same stream.
-            Purpose::Recovery if objects > SHORT_REPLAY_OBJECTS => (2 + 2 * failovers) * objects,
+            // For the same reason, each further failover has a short and a full scan, which can read the same stream.
+            Purpose::Recovery if objects > SHORT_REPLAY_OBJECTS => {
+                4 * objects + (failovers - 1) * (SHORT_REPLAY_OBJECTS + objects)
+            }
             // After a gap, a follower's partitions also return to the bucket at different times. Recovery reads the
             // head of an object, and its slices for the replay and for the backfill.
             _ => 3 * objects,

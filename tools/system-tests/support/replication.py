@@ -95,8 +95,8 @@ def assert_efficient_remote_wal(cluster, topic):
     delta = eventually(counts_matching_ledger, 20)
     for verb, name in REQUEST_METRICS.items():
         assert not delta[f"unexpected {verb}"], f"{verb} requests so far: {cluster.metric_by_label(name, 'purpose')}"
-        # The bucket fails an occasional request, as S3 does. The broker then checks it with one request of each kind.
-        assert delta[f"probe {verb}"] <= delta["failed requests"], delta
+        # The bucket fails an occasional request, as S3 does. The broker then checks it with a GET, a PUT and a DELETE.
+        assert delta[f"probe {verb}"] <= (0 if verb == "list" else delta["failed requests"]), delta
     assert delta["read-backs"] <= delta["hedged puts"], delta
     assert delta["multi-partition objects"] > 0 and delta["get"] > 0, delta
     # Both ratios depend on the speed of the client and the brokers, so only an optimized build has to meet them.
