@@ -9,7 +9,7 @@ use std::{env, fs};
 use crate::rust_tests::cargo_test;
 use crate::steps::{Step, Steps, cargo, root, target_dir};
 
-const SUITE: &str = "tools/system-tests";
+pub(crate) const SUITE: &str = "tools/system-tests";
 const REQUIREMENTS: &str = "tools/system-tests/requirements.txt";
 /// The copy of the manifest from which a directory was installed.
 const STAMP: &str = "installed-from";
@@ -184,11 +184,11 @@ fn install_jars(steps: &mut Steps, name: &str, dir: &Path, pom: &str) {
     install_once(steps, name, dir, pom, maven);
 }
 
-fn install_python_packages(steps: &mut Steps) -> bool {
+pub(crate) fn install_python_packages(steps: &mut Steps) -> bool {
     if !Step::new(python()).args(["-m", "pip", "--version"]).succeeds()
         && !Step::new("python3").args(["-m", "venv", "--clear"]).arg(virtualenv()).succeeds()
     {
-        steps.skip("integration tests", "install the system packages python3 and python3-venv");
+        steps.skip("Python tests and linters", "install the system packages python3 and python3-venv");
         return false;
     }
     let pip =
@@ -240,7 +240,7 @@ fn pytest(binary: Binary) -> Step {
         .env("PYTHONUNBUFFERED", 1)
 }
 
-fn virtualenv() -> PathBuf {
+pub(crate) fn virtualenv() -> PathBuf {
     target_dir().join("python")
 }
 

@@ -1,13 +1,15 @@
 //! Development and CI tasks, run as `cargo xtask <task>`. See `cargo xtask --help`.
 //!
 //! `steps` runs commands and reports their time and results. `rust_tests`, `integration`, `mutations` and `fuzz` are
-//! the kinds of tests, `long_tier` divides them into parts, and `tidy` checks the structure of the repository.
+//! the kinds of tests, `long_tier` divides them into parts, `tidy` checks the structure of the repository, and
+//! `scripts` lints its Python and shell files.
 
 mod fuzz;
 mod integration;
 mod long_tier;
 mod mutations;
 mod rust_tests;
+mod scripts;
 mod steps;
 mod tidy;
 mod timeouts;
@@ -31,7 +33,7 @@ enum Task {
     Check,
     /// Build the tests of the gate and install their Python and Java clients, but do not run them.
     Build,
-    /// Run the test gate: tidy, rustfmt, the Rust tests, the simulator, and real clients against real processes.
+    /// Run the test gate: tidy, rustfmt, the script linters, the Rust tests, the simulator, and real clients.
     Test {
         /// Instead, run these parts of the long tier, or all of them.
         #[arg(long, num_args = 0.., value_name = "PART")]
@@ -41,6 +43,8 @@ enum Task {
     Status,
     /// Check crate and module dependencies, struct sizes and other rules that the compiler does not enforce.
     Tidy,
+    /// Run ruff, mypy and shellcheck on the Python and shell files.
+    Scripts,
     /// Regenerate docs/CONFIGURATION.md and docs/METRICS.md.
     Docs,
     /// Build the files of a release for this machine's architecture in target/artifacts, which is emptied first.
@@ -115,6 +119,11 @@ fn main() -> ExitCode {
         Task::Test { full: None } => gate(steps),
         Task::Test { full: Some(parts) } => long_tier::run(steps, &parts),
         Task::Tidy => steps.check("tidy", tidy::violations),
+        Task::Scripts => {
+            if integration::install_python_packages(steps) {
+                scripts::lint(steps);
+            }
+        }
         Task::Docs => {
             if Binary::Test.build(steps) {
                 for (page, subcommand) in [("docs/CONFIGURATION.md", "settings"), ("docs/METRICS.md", "metrics")] {
@@ -144,6 +153,9 @@ fn main() -> ExitCode {
 fn gate(steps: &mut Steps) {
     check_sources(steps);
     let Prepared { is_built, has_clients } = integration::install_clients_during(steps, rust_tests::build);
+    if has_clients {
+        scripts::lint(steps);
+    }
     if !is_built {
         return;
     }

@@ -25,8 +25,15 @@ pub(crate) fn root() -> PathBuf {
 
 /// Returns the files of the working tree that Git does not ignore, relative to [`root`].
 pub(crate) fn working_tree_files() -> io::Result<Vec<String>> {
-    let listing = Step::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]).output()?;
-    Ok(listing.lines().filter(|file| root().join(file).is_file()).map(str::to_owned).collect())
+    let mut git = Step::new("git");
+    if !root().join(".git").exists() {
+        // In a source archive, an empty repository lets Git apply the ignore rules.
+        let empty = target_dir().join("xtask/empty.git");
+        Step::new("git").args(["init", "--quiet", "--bare"]).arg(&empty).output()?;
+        git = git.arg("--git-dir").arg(empty).arg("--work-tree").arg(root());
+    }
+    let listing = git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]).output()?;
+    Ok(listing.split('\0').filter(|file| root().join(file).is_file()).map(str::to_owned).collect())
 }
 
 pub(crate) fn target_dir() -> PathBuf {
