@@ -23,7 +23,8 @@ const FORMAT: Format = Format { name: "metadata command", magic: b"SKCM", versio
 /// A command with its envelope, which together form one entry of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The proposer's controller epoch. The command is rejected if the epoch has changed when it is applied.
+    /// The proposer's controller epoch. The command is rejected if the epoch has changed when it is applied. An
+    /// activation is accepted in any epoch, and has a marker for the migration of early logs here.
     pub controller_epoch: ControllerEpoch,
     /// The time of the proposal in milliseconds since the Unix epoch. It is used only for diagnostics and metrics.
     pub wall_clock_ms: i64,

@@ -430,7 +430,7 @@ impl Controller {
         let cluster_id = self.0.config.cluster_id.clone().unwrap_or_else(|| random_uuid().to_string());
         let incarnation = Uuid::from_bytes(random_bytes());
         let command = ActivateController { node: self.0.config.node_id, cluster_id, incarnation };
-        let committed = self.write(self.image().controller_epoch, command.into()).await?;
+        let committed = self.write(self.0.machine.activation_epoch(), command.into()).await?;
         let Some(Event::ControllerActivated(event)) = committed.events.first() else {
             unreachable!("ActivateController always emits ControllerActivated");
         };

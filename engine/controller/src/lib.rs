@@ -5,7 +5,8 @@
 //! partition leaders, `placement` assigns replicas, and `sessions` and `broker_health` track broker liveness.
 //!
 //! `controller` runs a node. It connects openraft to the on-disk log (`store`), to `snapshot` and `state_machine`, to
-//! the shard's executor (`runtime`) and to the other voters (`network`).
+//! the shard's executor (`runtime`) and to the other voters (`network`). `migration` reads the logs of early builds, and
+//! `version_check` rejects those of later releases.
 //!
 //! Controllers communicate through the `peers` transport. `quorum` validates their messages and changes the voters, and
 //! `snapshot_transfer` splits snapshots into chunks.
@@ -22,6 +23,7 @@ mod controller;
 mod election;
 pub mod error;
 pub mod limits;
+mod migration;
 mod network;
 mod node_types;
 pub mod peers;
@@ -37,6 +39,7 @@ mod snapshot;
 mod snapshot_transfer;
 mod state_machine;
 mod store;
+mod version_check;
 mod watch;
 
 pub use apply::{Decision, decide};
@@ -53,3 +56,4 @@ pub use quorum::voting::ControllerState;
 pub use sessions::{Heartbeat, HeartbeatOutcome, TargetState};
 pub use state_machine::ElectionStats;
 pub use store::{OpenLogError, ReplayError};
+pub use version_check::{UnsupportedMetadata, check_versions};

@@ -10,12 +10,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use sakia_io::fs;
 use sakia_metadata::image::Image;
 use sakia_protocol::binary::{Binary, DecodeError, Format};
 
 use crate::limits::RETAINED_SNAPSHOTS;
 use crate::raft_types::LogId;
+use crate::version_check::UnsupportedMetadata;
 
 const FORMAT: Format = Format { name: "metadata snapshot", magic: b"SKSN", version: 1 };
 const PREFIX: &str = "snapshot-";
@@ -32,12 +34,20 @@ pub(crate) fn encode(meta: &SnapshotMeta, image: &Image) -> Vec<u8> {
     })
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<(SnapshotMeta, Image), DecodeError> {
-    FORMAT.decode(bytes, |input| {
+pub(crate) fn decode(bytes: Bytes) -> Result<LoadedSnapshot, DecodeError> {
+    FORMAT.decode(&bytes, |input| {
         let meta_bytes: Vec<u8> = input.read()?;
         let meta = ciborium::from_reader(&meta_bytes[..]).map_err(|_| DecodeError::Invalid("snapshot metadata"))?;
-        Ok((meta, Image::decode(input.rest())?))
+        let encoded_image = bytes.slice_ref(input.rest());
+        Ok(LoadedSnapshot { meta, image: Image::decode(&encoded_image)?, encoded_image, bytes: bytes.clone() })
     })
+}
+
+/// Returns whether a snapshot or an image is corrupt. After any other error, its checksum has matched, so it is what
+/// some other release has written.
+pub(crate) fn is_corruption(error: DecodeError) -> bool {
+    // A file that is truncated, or filled with zeros, may not get as far as a wrong checksum.
+    matches!(error, DecodeError::Checksum(_) | DecodeError::Truncated | DecodeError::Invalid("magic"))
 }
 
 /// Returns the file names of the snapshots in `dir`, oldest first.
@@ -79,16 +89,24 @@ pub(crate) async fn save(dir: &Path, last: Option<LogId>, bytes: Vec<u8>) -> io:
 pub(crate) struct LoadedSnapshot {
     pub(crate) meta: SnapshotMeta,
     pub(crate) image: Image,
-    pub(crate) bytes: Vec<u8>,
+    /// The part of `bytes` that holds the image.
+    pub(crate) encoded_image: Bytes,
+    pub(crate) bytes: Bytes,
 }
 
 /// Loads the newest valid snapshot. Corrupt snapshots are logged and skipped.
+///
+/// # Errors
+/// An I/O error, which wraps [`UnsupportedMetadata`] if a later release has written the snapshot.
 pub(crate) async fn load(dir: &Path) -> io::Result<Option<LoadedSnapshot>> {
     for name in list_snapshots(dir).await?.into_iter().rev() {
         let path: PathBuf = dir.join(name);
         let bytes = fs::read_file(&path).await?;
-        match decode(&bytes) {
-            Ok((meta, image)) => return Ok(Some(LoadedSnapshot { meta, image, bytes })),
+        match decode(bytes.into()) {
+            Ok(loaded) => return Ok(Some(loaded)),
+            Err(source) if !is_corruption(source) => {
+                return Err(io::Error::other(UnsupportedMetadata::File { path, source }));
+            }
             Err(error) => {
                 tracing::error!(%error, path = %path.display(), "failed to decode metadata snapshot; trying the previous one")
             }

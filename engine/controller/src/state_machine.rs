@@ -22,7 +22,7 @@ use sakia_io::wall_clock_ms;
 use sakia_metadata::event::{Event, VotersChanged};
 use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_metadata::image::{FeatureRange, Image};
-use sakia_protocol::ids::MetadataIndex;
+use sakia_protocol::ids::{ControllerEpoch, MetadataIndex};
 use usize_cast::FromUsize;
 
 use crate::apply::{Decision, decide_proposal};
@@ -30,10 +30,12 @@ use crate::change_log::log_changes;
 use crate::command::{Command, Proposal};
 use crate::election::is_unclean;
 use crate::error::CommandError;
+use crate::migration::{self, EarlyReplay, ReplayStep};
 use crate::quorum::member::{Member, Members};
-use crate::raft_types::{Entry, LogId, Membership, Outcome, ProposalBytes, Quorum, Term};
+use crate::raft_types::{Entry, LogId, Membership, Outcome, Quorum, Term};
 use crate::recent::RecentEvents;
-use crate::snapshot::SnapshotMeta;
+use crate::snapshot::{LoadedSnapshot, SnapshotMeta};
+use crate::version_check::check_level;
 use crate::{snapshot, watch};
 
 /// The state after the last applied entry.
@@ -45,6 +47,8 @@ struct AppliedState {
     /// Election statistics. They are `None` until this node first becomes active, so log replay is not counted.
     elections: Option<ElectionStats>,
     format_levels: FeatureRange,
+    /// The second image that is kept for as long as an early build may have written the entries.
+    early: Option<Box<EarlyReplay>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -79,15 +83,17 @@ impl StateMachine {
     /// Loads the newest snapshot in `dir`, or starts with an empty image.
     pub(crate) async fn open(dir: &Path, format_levels: FeatureRange) -> io::Result<Self> {
         snapshot::remove_unfinished(dir).await?;
-        let (image, applied, membership) = match snapshot::load(dir).await? {
-            Some(loaded) => (loaded.image, loaded.meta.last_log_id, loaded.meta.last_membership),
-            None => (Image::default(), None, Membership::default()),
+        let (early, image, applied, membership) = match snapshot::load(dir).await? {
+            Some(LoadedSnapshot { meta, image, encoded_image, .. }) => {
+                (EarlyReplay::from_snapshot(&image, &encoded_image), image, meta.last_log_id, meta.last_membership)
+            }
+            None => (Some(EarlyReplay::from_start()), Image::default(), None, Membership::default()),
         };
         check_format_level(format_levels, image.format_level())?;
         let index = image.index;
         let recent = RecentEvents::new(index);
         let machine =
-            AppliedState { image: Arc::new(image), applied, membership, recent, elections: None, format_levels };
+            AppliedState { image: Arc::new(image), applied, membership, recent, elections: None, format_levels, early };
         let applied_index = Rc::new(watch::Sender::new(index));
         Ok(Self { machine: Rc::new(RefCell::new(machine)), applied_index, dir: dir.into() })
     }
@@ -98,6 +104,11 @@ impl StateMachine {
 
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.machine.borrow().applied
+    }
+
+    /// Returns the controller epoch with which this controller proposes its activation.
+    pub(crate) fn activation_epoch(&self) -> ControllerEpoch {
+        self.machine.borrow().early.as_ref().map_or(migration::ACTIVATION, |early| early.activation_epoch())
     }
 
     /// Starts counting elections and logging changes to brokers, leaders and ISRs.
@@ -119,30 +130,56 @@ impl StateMachine {
         let _ = applied.wait_for(|applied| *applied > index).await;
     }
 
-    fn apply_entry(&self, entry: Entry) -> io::Result<Outcome> {
-        let mut guard = self.machine.borrow_mut();
-        let machine = &mut *guard;
+    pub(crate) async fn apply_entry(&mut self, entry: Entry) -> io::Result<Outcome> {
         let index = metadata_index(entry.log_id.index);
-        let result = match entry.payload {
-            EntryPayload::Blank => None,
-            EntryPayload::Membership(membership) => {
-                machine.membership = Membership::new(Some(entry.log_id), membership);
-                None
-            }
-            EntryPayload::Normal(proposal) => Some(machine.apply_proposal(index, &proposal)?),
-        };
-        let mut events = if let Some(Ok(decision)) = &result { decision.events.clone() } else { Vec::new() };
-        events.extend(machine.update_voters(index));
-        machine.recent.add(index, events);
-        Arc::make_mut(&mut machine.image).advance(index);
-        machine.applied = Some(entry.log_id);
-        drop(guard);
+        let (outcome, is_migrated) = self.machine.borrow_mut().apply_entry(index, entry)?;
         self.applied_index.send_replace(index);
-        Ok(Outcome { result })
+        if is_migrated {
+            // With this snapshot, a build that lacks the migration can start on the directory too.
+            self.get_snapshot_builder().await.build_snapshot().await?;
+            tracing::info!(%index, "migrated the metadata log of an early build");
+        }
+        Ok(outcome)
     }
 }
 
 impl AppliedState {
+    /// Applies an entry. Also returns whether it has completed the migration of an early log.
+    fn apply_entry(&mut self, index: MetadataIndex, entry: Entry) -> io::Result<(Outcome, bool)> {
+        let mut is_migrated = false;
+        let result = match entry.payload {
+            EntryPayload::Blank => None,
+            EntryPayload::Membership(membership) => {
+                self.membership = Membership::new(Some(entry.log_id), membership);
+                None
+            }
+            EntryPayload::Normal(bytes) => {
+                let proposal = Proposal::decode(&bytes.0).map_err(io::Error::other)?;
+                let result = self.apply_proposal(index, &proposal)?;
+                match self.early.take().map(|early| early.apply(index, &proposal, &result, &self.image)) {
+                    Some(ReplayStep::Undecided(early)) => self.early = Some(early),
+                    Some(ReplayStep::Migrated(image)) => {
+                        self.image = image;
+                        is_migrated = true;
+                    }
+                    Some(ReplayStep::Current) | None => {}
+                }
+                Some(result)
+            }
+        };
+        let mut events = if let Some(Ok(decision)) = &result { decision.events.clone() } else { Vec::new() };
+        events.extend(self.update_voters(index));
+        if is_migrated {
+            // The cached events lead to the image that was replaced.
+            self.recent = RecentEvents::new(index);
+        } else {
+            self.recent.add(index, events);
+        }
+        Arc::make_mut(&mut self.image).advance(index);
+        self.applied = Some(entry.log_id);
+        Ok((Outcome { result }, is_migrated))
+    }
+
     /// Copies the voters' endpoints from the membership into the image, from which brokers learn them.
     fn update_voters(&mut self, index: MetadataIndex) -> Option<Event> {
         let voters = Members::of(&self.membership).voter_listeners();
@@ -157,10 +194,9 @@ impl AppliedState {
     fn apply_proposal(
         &mut self,
         index: MetadataIndex,
-        bytes: &ProposalBytes,
+        proposal: &Proposal,
     ) -> io::Result<Result<Decision, CommandError>> {
-        let proposal = Proposal::decode(&bytes.0).map_err(io::Error::other)?;
-        let result = decide_proposal(&self.image, index, &proposal);
+        let result = decide_proposal(&self.image, index, proposal);
         if let (Command::UpdateFeatures(command), Ok(_)) = (&proposal.command, &result)
             && let Some(&level) = command.levels.get(FORMAT_FEATURE)
         {
@@ -185,10 +221,7 @@ impl AppliedState {
 }
 
 fn check_format_level(supported: FeatureRange, level: i16) -> io::Result<()> {
-    if supported.contains(level) {
-        return Ok(());
-    }
-    Err(io::Error::other(format!("this release does not support {FORMAT_FEATURE}={level}; upgrade this controller")))
+    check_level(supported, level).map_err(|error| io::Error::other(format!("{error}; upgrade this controller")))
 }
 
 /// Returns whether the event elects a new partition leader.
@@ -242,12 +275,20 @@ impl RaftStateMachine<Quorum> for StateMachine {
     {
         while let Some(next) = poll_fn(|cx| Pin::new(&mut entries).poll_next(cx)).await {
             let (entry, responder) = next?;
-            let outcome = self.apply_entry(entry)?;
+            let outcome = self.apply_entry(entry).await?;
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
         }
         Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotWriter> {
+        let awaits_migration = {
+            let machine = self.machine.borrow();
+            machine.early.as_ref().is_some_and(|early| early.would_replace(&machine.image))
+        };
+        if awaits_migration && !force { None } else { Some(self.get_snapshot_builder().await) }
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
@@ -257,16 +298,18 @@ impl RaftStateMachine<Quorum> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Bytes) -> io::Result<()> {
-        let (found, image) = snapshot::decode(&data).map_err(io::Error::other)?;
+        let LoadedSnapshot { meta: found, image, encoded_image, bytes } =
+            snapshot::decode(data).map_err(io::Error::other)?;
         if found.last_log_id != meta.last_log_id {
             return Err(io::Error::other("the snapshot's last log ID does not match its metadata"));
         }
         check_format_level(self.machine.borrow().format_levels, image.format_level())?;
-        snapshot::save(&self.dir, meta.last_log_id, data.to_vec()).await?;
+        snapshot::save(&self.dir, meta.last_log_id, bytes.to_vec()).await?;
         let index = image.index;
         {
             let mut machine = self.machine.borrow_mut();
             machine.recent = RecentEvents::new(index);
+            machine.early = EarlyReplay::from_snapshot(&image, &encoded_image);
             machine.image = Arc::new(image);
             machine.applied = meta.last_log_id;
             machine.membership = meta.last_membership.clone();
@@ -277,7 +320,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Term, u64, Member, Bytes>>> {
         let loaded = snapshot::load(&self.dir).await?;
-        Ok(loaded.map(|loaded| Snapshot { meta: loaded.meta, snapshot: loaded.bytes.into() }))
+        Ok(loaded.map(|loaded| Snapshot { meta: loaded.meta, snapshot: loaded.bytes }))
     }
 }
 

@@ -43,6 +43,7 @@ mod segments;
 mod tail;
 #[cfg(test)]
 mod tests;
+mod version_check;
 mod walk;
 
 pub use backfill::StagedBatches;
@@ -60,3 +61,4 @@ pub use read::{AtLeastOne, LogRead, ReadBounds, ReadCache, ReadCacheMetrics, Rea
 pub use recovery::{RecoveryInfo, ShutdownKind};
 pub use segments::{ClosedSegment, OpenFiles, index, retention, segment};
 pub use tail::{LeasedBatches, TailFull, TailMemory};
+pub use version_check::{UnsupportedFile, check_versions};

@@ -21,6 +21,7 @@ use crate::client_quota::ClientQuotas;
 use crate::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log_dirs};
 use crate::event::{ConfigsSet, Event};
 use crate::impairment::{Handicap, Impairments, MAINTENANCE_MODE};
+use crate::migration::take_was_tiering_disabled;
 use crate::read_replica::is_read_replica;
 use crate::restore::RestorePoint;
 use crate::scram::ScramCredentials;
@@ -771,7 +772,6 @@ binary_struct!(Listener { name, host, port, protocol });
 binary_struct!(BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state });
 binary_struct!(IsrMember { broker, broker_epoch });
 binary_struct!(Reassignment { adding, removing, original, added_at });
-binary_struct!(TopicImage { id, name, configs, was_tiering_disabled, partitions });
 binary_enum!(WalAck { Replica = 0, Object = 1 });
 binary_struct!(WalEpoch { bucket, broker, stream_epoch, incarnation, first_object, leader_epoch, start, end });
 binary_struct!(PartitionImage {
@@ -815,6 +815,24 @@ binary_struct!(Image {
     topics
 });
 binary_enum!(ConfigResource { Cluster = 0, Broker(id) = 1, Topic(id) = 2, Group(name) = 3 });
+
+impl Binary for TopicImage {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.id.put(out);
+        self.name.put(out);
+        self.configs.put(out);
+        self.was_tiering_disabled.put(out);
+        self.partitions.put(out);
+    }
+
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        let id = input.read()?;
+        let name = input.read()?;
+        let configs = input.read()?;
+        let was_tiering_disabled = take_was_tiering_disabled(input, &configs)?;
+        Ok(Self { id, name, configs, was_tiering_disabled, partitions: input.read()? })
+    }
+}
 
 impl Binary for TopicIndex {
     fn put(&self, out: &mut Vec<u8>) {

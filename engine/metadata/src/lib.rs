@@ -13,6 +13,7 @@ pub mod feature;
 pub mod image;
 pub mod impairment;
 pub mod leader_ranking;
+mod migration;
 pub mod producer_ids;
 pub mod read_replica;
 mod reassignment;

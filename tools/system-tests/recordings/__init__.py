@@ -1,10 +1,13 @@
 """The recorded clusters that every later release must open (docs/design/formats.md).
 
 `level-N.tar.xz` has the directories of three nodes, their file store, and `contents.json`, which is what
-`RecordedCluster.contents` returned for the cluster. Never change or replace an archive of a released level.
+`RecordedCluster.contents` returned for the cluster. `level-1-early.tar.xz` has the early layouts of level 1. Never
+change or replace an archive; `SHA256SUMS` lists them all.
 """
 
 import hashlib
+import json
+import subprocess
 import time
 from pathlib import Path
 
@@ -13,9 +16,13 @@ from confluent_kafka.admin import AdminClient
 
 from support.cluster import CONTROLLER, RemoteWalCluster
 from support.confluent import open_consumer
+from support.environment import require_program
+from support.wait import eventually
 
 DIRECTORY = Path(__file__).parent
+RECORDINGS = sorted(path.name.removesuffix(".tar.xz") for path in DIRECTORY.glob("*.tar.xz"))
 CONTENTS_FILE = "contents.json"
+TIMEOUT = 60
 # The metadata contains the URLs, so they must be the same wherever the archive is unpacked.
 WAL_URL = "file:///proc/self/cwd/bucket/wal"
 TIERED_URL = "file:///proc/self/cwd/bucket/tiered"
@@ -89,6 +96,14 @@ class RecordedCluster(RemoteWalCluster):
         if node != CONTROLLER:
             config["listeners"] += f",SCRAM://{self.scram_address(node)}"
         return config
+
+    def unpack(self, recording):
+        """Unpacks a recording into the data directory, and returns its contents."""
+        require_program("xz", "apt-get install xz-utils")
+        archive = DIRECTORY / f"{recording}.tar.xz"
+        # The files get the current time, because a file store takes it as the age of its objects.
+        subprocess.run(["tar", "--extract", "--touch", "--file", archive, "--directory", self.data_dir], check=True)
+        return json.loads((self.data_dir / CONTENTS_FILE).read_text())
 
     def restore(self):
         """Restores the cluster from its bucket. The directories of the nodes must not exist."""
@@ -177,6 +192,24 @@ class RecordedCluster(RemoteWalCluster):
                 for found in consumer.offsets_for_times(middles, 30):
                     logs[f"{found.topic}-{found.partition}"][f"{level} by timestamp"] = found.offset
         return logs
+
+    def assert_serves(self, expected):
+        """Compares the parts that `expected` has, and the logs that it has."""
+
+        def check():
+            found = self.contents()
+            found["logs"] = {name: found["logs"].get(name) for name in expected["logs"]}
+            for part in expected:
+                assert found[part] == expected[part], f"{part}: {found[part]} != {expected[part]}"
+
+        eventually(check, TIMEOUT)
+        for user, mechanisms in expected["users"].items():
+            for mechanism in mechanisms:
+                self.assert_can_log_in(user, mechanism)
+        # A node repairs some files that it cannot read, such as indexes, so clients would not notice.
+        for node in self.nodes:
+            complaints = [line for line in self.log(node).splitlines() if " ERROR " in line or "corrupt" in line]
+            assert not complaints, complaints
 
     def assert_can_log_in(self, user, mechanism):
         config = {"security.protocol": "SASL_PLAINTEXT", "sasl.username": user, "sasl.password": PASSWORD}

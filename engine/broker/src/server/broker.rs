@@ -43,6 +43,7 @@ pub(super) async fn run_broker(start: BrokerStart, process: Process) -> Result<(
     let security = NodeSecurity::load(&start.config.security, &start.registry).await?;
     let status = BrokerStatus::new(&start.config);
     start_monitoring(&start.config, &security, start.registry.clone(), status.clone())?;
+    super::version_check::check(&start.config).await?;
     let log_dirs = log_dirs::open(&start.config, failure.clone()).await?;
     run_on_log_dirs(start, OpenedNode { security, status, log_dirs, failure }, process).await
 }

@@ -29,6 +29,7 @@ pub(super) async fn run_combined(
     let security = NodeSecurity::load(&config.security, &broker.registry).await?;
     let status = BrokerStatus::new(&config);
     start_monitoring(&config, &security, broker.registry.clone(), status.clone())?;
+    super::version_check::check(&config).await?;
     let mut metadata_dir = MetadataDir::check(&config).await?;
     let shared_index = config.log_dirs.iter().position(|path| *path == config.metadata_log_dir);
     let _own_lock = match shared_index {

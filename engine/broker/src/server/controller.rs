@@ -60,6 +60,7 @@ pub(super) async fn run_controller(start: ControllerStart, process: Process) -> 
     let _reloading = security.watch_stores();
     let _rotating = security.watch_credentials(process.credentials);
     let stop = process.stop;
+    super::version_check::check(&start.config).await?;
     let dir = MetadataDir::check(&start.config).await?;
     let _lock = log_dir::lock(&start.config.metadata_log_dir).await?;
     let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();

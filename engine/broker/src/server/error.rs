@@ -36,6 +36,13 @@ pub(super) enum ServerError {
         path.display()
     )]
     LogDirOfKafka { path: PathBuf },
+    #[error("{0}. A later release has written this metadata; start that release. No file was changed")]
+    UnsupportedMetadata(sakia_controller::UnsupportedMetadata),
+    #[error(
+        "{0}. Start the release that has written it. No file was changed. If this is a text file and no later \
+         release has run here, it is corrupt; move it away"
+    )]
+    UnsupportedFile(sakia_log::UnsupportedFile),
     #[error(
         "log directory {} contains a metadata log, but is not metadata.log.dir, which defaults to the first of \
          log.dirs; set that key to it",

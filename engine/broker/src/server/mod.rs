@@ -34,6 +34,7 @@ mod shard_metrics;
 mod shard_tests;
 mod status;
 mod threads;
+mod version_check;
 
 use std::io;
 use std::net::SocketAddr;

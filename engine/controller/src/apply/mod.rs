@@ -56,11 +56,16 @@ impl From<Vec<Event>> for Decision {
 /// # Errors
 /// [`CommandError::NotController`] if the proposal has a different controller epoch, or any error of [`decide`].
 pub fn decide_proposal(image: &Image, index: MetadataIndex, proposal: &Proposal) -> Result<Decision, CommandError> {
+    check_controller_epoch(image, proposal)?;
+    decide(image, index, &proposal.command)
+}
+
+pub(crate) fn check_controller_epoch(image: &Image, proposal: &Proposal) -> Result<(), CommandError> {
     let activates = matches!(proposal.command, Command::ActivateController(_));
     if !activates && proposal.controller_epoch != image.controller_epoch {
         return Err(CommandError::NotController);
     }
-    decide(image, index, &proposal.command)
+    Ok(())
 }
 
 /// Evaluates the command at log position `index`.
@@ -68,9 +73,19 @@ pub fn decide_proposal(image: &Image, index: MetadataIndex, proposal: &Proposal)
 /// # Errors
 /// The reason why the command is rejected. A rejected command changes nothing.
 pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<Decision, CommandError> {
+    let mut decision = decide_without_relays(image, index, command)?;
+    relays::bump_leader_epochs(image, &mut decision.events);
+    Ok(decision)
+}
+
+/// Like [`decide`], but a change of relays starts no leader epoch.
+pub(crate) fn decide_without_relays(
+    image: &Image,
+    index: MetadataIndex,
+    command: &Command,
+) -> Result<Decision, CommandError> {
     let mut decision = evaluate(image, index, command)?;
     wal_metadata::move_partitions(image, &mut decision.events);
-    relays::bump_leader_epochs(image, &mut decision.events);
     Ok(decision)
 }
 

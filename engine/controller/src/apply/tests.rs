@@ -25,6 +25,7 @@ use crate::limits::{PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 mod broker_health;
 mod features;
 mod leader_racks;
+mod migration;
 mod reassignments;
 mod relays;
 mod restarts;

@@ -17,6 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use sakia_io::{fs, random_bytes};
+use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::BrokerId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -72,6 +73,14 @@ impl VoterDirectories {
         }
         Some((own, Self(known)))
     }
+}
+
+/// Returns the path of the file in `dir` and the error that names its version, if a later release has written it.
+pub(crate) async fn find_unknown_version(dir: &Path) -> Option<(PathBuf, DecodeError)> {
+    let path = dir.join(FILE);
+    let text = String::from_utf8(fs::read_file(&path).await.ok()?).ok()?;
+    let version = text.lines().next().filter(|version| *version != VERSION)?.parse().ok()?;
+    Some((path, DecodeError::UnknownVersion("list of known voters", version)))
 }
 
 /// This node's persistent record of the voters' storage IDs.

@@ -26,6 +26,7 @@ use tracing::{info, warn};
 
 use super::ConfigRepository;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
+use crate::migration::convert_configs;
 use crate::{Controller, ProposeError};
 
 /// The delay after a failed attempt to publish the defaults.
@@ -90,11 +91,24 @@ impl ConfigManager {
         loop {
             self.controller.wait_active().await;
             let index = self.controller.commit_index();
-            match self.publish_cluster_defaults().await {
+            match self.convert_early_configs().await.and(self.publish_cluster_defaults().await) {
                 Ok(()) => self.controller.wait_for_entry_after(index, IDLE_CHECK_INTERVAL).await,
                 Err(_) => sleep(RETRY_DELAY).await,
             }
         }
+    }
+
+    async fn convert_early_configs(&self) -> Result<(), ProposeError> {
+        if convert_configs(&self.controller.image()).is_empty() {
+            return Ok(());
+        }
+        let _guard = self.lock().await;
+        let commands = convert_configs(&self.controller.image());
+        for command in commands {
+            info!(resource = ?command.resource, "converting the dynamic prices of an early build");
+            self.controller.propose_if_valid(command).await?;
+        }
+        Ok(())
     }
 
     /// Publishes the defaults that differ from those in the log. Broker registration waits for this, so that they are

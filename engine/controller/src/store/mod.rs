@@ -61,7 +61,19 @@ impl LogStore {
     /// An [`OpenLogError`] if the log is corrupt or belongs to another node, or if an I/O operation fails.
     pub async fn open(dir: &Path, node: u64, segment_bytes: usize) -> Result<(Self, Task<()>), OpenLogError> {
         let disk = |source| OpenLogError::Disk { dir: dir.to_owned(), source };
-        let (contents, read) = read_all(dir, node).await?;
+        let ReplayedLog { contents, segments: read, torn } = read_all(dir, node).await?;
+        if let Some(TornWrite { path, bytes, has_header }) = torn {
+            if bytes > 0 {
+                tracing::warn!(
+                    file = %path.display(),
+                    bytes,
+                    "discarded an incomplete write at the end of the metadata log, left by a crash or power loss"
+                );
+            }
+            if !has_header {
+                fs::remove_file(&path).await.map_err(disk)?;
+            }
+        }
         if let Some(last) = read.last() {
             close_last_segment(dir, last).await.map_err(disk)?;
         }
@@ -92,8 +104,27 @@ impl LogStore {
     }
 }
 
-/// Replays all segments. Removes the last segment if a crash left it without a header record.
-async fn read_all(dir: &Path, node: u64) -> Result<(LogContents, Vec<ReplayedSegment>), OpenLogError> {
+struct ReplayedLog {
+    contents: LogContents,
+    segments: Vec<ReplayedSegment>,
+    torn: Option<TornWrite>,
+}
+
+/// What a crash has left at the end of the last segment.
+struct TornWrite {
+    path: PathBuf,
+    bytes: usize,
+    /// Whether the segment has its header record. Otherwise the whole file has to go.
+    has_header: bool,
+}
+
+/// Returns the entries of the log in `dir`, without changing any file.
+pub(crate) async fn read_entries(dir: &Path, node: u64) -> Result<impl Iterator<Item = Entry>, OpenLogError> {
+    Ok(read_all(dir, node).await?.contents.entries.into_values())
+}
+
+/// Replays all segments, without changing any file.
+async fn read_all(dir: &Path, node: u64) -> Result<ReplayedLog, OpenLogError> {
     let disk = |source| OpenLogError::Disk { dir: dir.to_owned(), source };
     let replay_error = |source| OpenLogError::Replay { dir: dir.to_owned(), source };
     let listed = fs::list_dir(dir).await.map_err(disk)?;
@@ -101,6 +132,7 @@ async fn read_all(dir: &Path, node: u64) -> Result<(LogContents, Vec<ReplayedSeg
     let numbers: Vec<u64> = listed.iter().filter_map(|entry| number_of(&entry.name)).collect();
     let mut contents = LogContents::default();
     let mut read: Vec<ReplayedSegment> = Vec::new();
+    let mut torn = None;
     for &number in &numbers {
         let corrupt = |reason| replay_error(ReplayError::Corrupt { segment: number, position: 0, reason });
         if read.last().is_some_and(|before| before.number + 1 != number) {
@@ -115,20 +147,13 @@ async fn read_all(dir: &Path, node: u64) -> Result<(LogContents, Vec<ReplayedSeg
         if segment.is_none() && torn_bytes > BLOCK {
             return Err(corrupt("the segment header is invalid"));
         }
-        if torn_bytes > 0 {
-            tracing::warn!(
-                file = %path.display(),
-                bytes = torn_bytes,
-                "discarded an incomplete write at the end of the metadata log, left by a crash or power loss"
-            );
+        if torn_bytes > 0 || segment.is_none() {
+            torn = Some(TornWrite { path, bytes: torn_bytes, has_header: segment.is_some() });
         }
-        match segment {
-            Some(segment) => read.push(segment),
-            None => fs::remove_file(&path).await.map_err(disk)?,
-        }
+        read.extend(segment);
     }
     check_contiguous(&contents, numbers.first().copied().unwrap_or(1)).map_err(replay_error)?;
-    Ok((contents, read))
+    Ok(ReplayedLog { contents, segments: read, torn })
 }
 
 /// Closes the last segment by overwriting any torn write with the end record, and syncs what a crashed process wrote.

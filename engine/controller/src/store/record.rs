@@ -124,12 +124,11 @@ pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
 /// Decodes a record from a frame whose checksum has been verified.
 pub(crate) fn decode_record(body: &[u8]) -> Result<Record, DecodeError> {
     Cursor::new(body).read_to_end(|input| match input.read::<u8>()? {
-        1 => {
-            if (SEGMENT_MAGIC, SEGMENT_FORMAT) != input.read()? {
-                return Err(DecodeError::Invalid("segment format"));
-            }
-            Ok(Record::Segment { number: input.read()?, node: input.read()? })
-        }
+        1 => match input.read()? {
+            (SEGMENT_MAGIC, SEGMENT_FORMAT) => Ok(Record::Segment { number: input.read()?, node: input.read()? }),
+            (SEGMENT_MAGIC, version) => Err(DecodeError::UnknownVersion("metadata log", version)),
+            _ => Err(DecodeError::Invalid("magic")),
+        },
         2 => {
             let leader_id = LeaderId { term: input.read()?, voted_for: input.read()? };
             Ok(Record::Vote(Vote { leader_id, committed: input.read()? }))
@@ -202,7 +201,8 @@ fn decode_entry(input: &mut Cursor<'_>) -> Result<Entry, DecodeError> {
         0 if rest.is_empty() => EntryPayload::Blank,
         1 => EntryPayload::Normal(ProposalBytes(rest.to_vec())),
         2 => EntryPayload::Membership(ciborium::from_reader(rest).map_err(|_| DecodeError::Invalid("membership"))?),
-        _ => return Err(DecodeError::Invalid("entry payload")),
+        0 => return Err(DecodeError::Trailing(rest.len())),
+        _ => return Err(DecodeError::UnknownKind("entry payload", kind)),
     };
     Ok(Entry { log_id, payload })
 }

@@ -17,7 +17,7 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 
 use crate::segment::Position;
 
-const VERSION: u8 = 0;
+pub(super) const VERSION: u8 = 0;
 const HEADER_BYTES: usize = 33;
 const CRC_START: usize = 8;
 const CRC_END: usize = 12;
@@ -129,7 +129,7 @@ impl RecordBuilder {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Record {
     pub(super) header: RecordHeader,
-    version: u8,
+    pub(super) version: u8,
     pub(super) body: Bytes,
 }
 

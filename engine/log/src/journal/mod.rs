@@ -41,7 +41,7 @@ pub(crate) use fence::FENCE_FILE;
 pub(crate) use fence::Fence;
 pub use fence::JournalRegistry;
 pub(crate) use format::{Entry, RecordBuilder};
-pub(crate) use replay::{RECORDS_LOST_FILE, replay};
+pub(crate) use replay::{RECORDS_LOST_FILE, check_versions, replay};
 
 use crate::limits::{JOURNAL_BYPASS_BYTES, JOURNAL_FILES_MAX, JOURNAL_RECORD_BYTES};
 use crate::log_dir::delete_journal_dir;

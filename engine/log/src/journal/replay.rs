@@ -17,11 +17,12 @@ use sakia_protocol::ids::{Offset, TopicId};
 use usize_cast::FromUsize;
 
 use super::Fence;
-use super::format::{JournalId, Record, valid_records};
+use super::format::{JournalId, Record, VERSION, valid_records};
 use crate::ShutdownKind;
 use crate::limits::{JOURNAL_RECORD_BYTES, JOURNAL_REPLAY_CONCURRENCY};
-use crate::log_dir::{PartitionDir, delete_journal_dir, is_unclaimed, partitions, read_topic_id};
+use crate::log_dir::{PartitionDir, delete_journal_dir, is_unclaimed, list_dirs, partitions, read_topic_id};
 use crate::segment::{FileKind, Position};
+use crate::version_check::UnsupportedFile;
 
 /// Marks a partition directory whose log may be missing written records. Recovery removes it once the controller no
 /// longer assumes that the replica is intact (R3).
@@ -66,6 +67,18 @@ pub(crate) async fn replay(log_dir: &Path, last_shutdown: ShutdownKind) -> io::R
         let records = records.len();
         let elapsed = now() - started;
         tracing::info!(journal = %dir.display(), records, partitions, ?elapsed, "replayed the journal");
+    }
+    Ok(())
+}
+
+/// Checks that no live record of a journal in `log_dir` has a later version. I/O errors are left to [`replay`].
+pub(crate) async fn check_versions(log_dir: &Path) -> Result<(), UnsupportedFile> {
+    for journal in list_dirs(log_dir, JournalId::from_dir_name).await.unwrap_or_default() {
+        let path = log_dir.join(journal.dir_name());
+        let (records, _) = read_live_records(&path, journal).await.unwrap_or_default();
+        if let Some(record) = records.iter().find(|record| record.version > VERSION) {
+            return Err(UnsupportedFile { path, version: record.version.into(), supported: VERSION.into() });
+        }
     }
     Ok(())
 }

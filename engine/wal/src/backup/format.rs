@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sakia_metadata::Image;
+use sakia_metadata::feature::FORMAT_LEVELS;
 use sakia_protocol::binary::{Binary, Cursor, DecodeError, Format, binary_struct};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex};
 
@@ -64,7 +65,13 @@ impl Binary for MetadataBackup {
     }
 
     fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { wal_buckets: input.read()?, image: Image::decode(&Bytes::take(input)?)? })
+        let wal_buckets = input.read()?;
+        let image = Image::decode(&Bytes::take(input)?)?;
+        let level = image.format_level();
+        if !FORMAT_LEVELS.contains(level) {
+            return Err(DecodeError::UnknownVersion("feature sakia.version", level.unsigned_abs()));
+        }
+        Ok(Self { wal_buckets, image })
     }
 }
 
@@ -185,5 +192,13 @@ pub(crate) mod tests {
         later[9] = 2;
         crc32c::crc32c(&later).put(&mut later);
         assert!(matches!(OffsetsBackup::decode(&later), Err(DecodeError::UnknownVersion(_, 2))));
+    }
+
+    #[test]
+    fn backup_at_a_later_format_level_is_rejected() {
+        let mut image = Image::default();
+        image.features.insert("sakia.version".to_owned(), 7);
+        let error = MetadataBackup::decode(&MetadataBackup { wal_buckets: 1, image }.encode()).unwrap_err();
+        assert_eq!(error.to_string(), "unsupported version 7 of the feature sakia.version");
     }
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use sakia_protocol::batch::Compression;
-use sakia_protocol::binary::binary_struct;
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, binary_struct};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, OffsetDelta, TopicIdPartition, Uuid};
 use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
 use sakia_remote::wal::object::SliceHeader;
@@ -145,7 +145,31 @@ impl BackupObject for Seed {
     const KIND: u8 = 4;
 }
 
-binary_struct!(Seed { log_start, local_start, epochs, producers, records, wal, backup });
+impl Binary for Seed {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.log_start.put(out);
+        self.local_start.put(out);
+        self.epochs.put(out);
+        self.producers.put(out);
+        self.records.put(out);
+        self.wal.put(out);
+        self.backup.put(out);
+    }
+
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            log_start: input.read()?,
+            local_start: input.read()?,
+            epochs: input.read()?,
+            producers: input.read()?,
+            records: input.read()?,
+            wal: input.read()?,
+            // The seed of an early build ends here. The checksum of the object has ruled out a truncation.
+            backup: if input.is_empty() { None } else { input.read()? },
+        })
+    }
+}
+
 binary_struct!(SeedParts { is_in_tiered_storage, start, end, objects, aborted });
 binary_struct!(StreamAddress { bucket, incarnation, broker, stream_epoch });
 binary_struct!(WalSlices { stream, leader_epoch, slices });
@@ -191,5 +215,13 @@ mod tests {
              030000000501010000000000000014000000000000001e00000001000000016b00000000000000090000000100000000
              00000014d516783a",
         );
+        let early = "53414b494142414b000104000000000000000a0000000000000014000000010000000600000000000000080000000170
+             000000010000000001760101aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa0000000200000000000000030000000600000001
+             0000000000000007000000010000000000000014000000000000001e0000000000000002000000000000000300000004
+             0300000005849098ad";
+        let digits: String = early.split_whitespace().collect();
+        let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+        let early: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
+        assert_eq!(Seed::decode(&early), Ok(Seed { backup: None, ..seed }));
     }
 }
