@@ -1,8 +1,7 @@
 """Records a cluster at the latest format level of the binary in SAKIA_BIN_DIR.
 
 In the directory of the integration tests, run `python -m recordings.record LEVEL`. First extend `populate` so that it
-writes the formats that the level adds, and add them to `EXPECTED_FILES`. Then add the level to
-test_recorded_clusters.py.
+writes the formats that the level adds, and add them to `EXPECTED_FILES`. Then add the archive to SHA256SUMS.
 """
 
 import itertools

@@ -2,6 +2,7 @@
 
 mod crates;
 mod doc_paths;
+mod golden_files;
 mod impl_blocks;
 mod modules;
 mod sources;
@@ -17,6 +18,7 @@ const SOURCE_DIRS: &[&str] = &["protocol", "metrics", "remote", "engine", "tools
 pub(crate) fn violations() -> Vec<String> {
     let mut violations = crates::violations();
     violations.extend(doc_paths::violations());
+    violations.extend(golden_files::violations());
     let mut files = Vec::new();
     for dir in SOURCE_DIRS {
         if let Err(error) = find_sources(&root().join(dir), &mut files) {
