@@ -17,11 +17,11 @@ jobs:
       fail-fast: false
       matrix:
         part:
-          [lint, rust, simulator, seeds, mutations, fuzz, protocol, clients, faults, stores, tools, features, cpu, soak]
+          [lint, rust, simulator, seeds, mutations, fuzz, protocol, clients, faults, stores, tools, upgrade, features, cpu, soak]
     steps:
       - uses: actions/checkout@v4
         with:
-          # The `cpu` part builds an earlier commit.
+          # The `upgrade` and `cpu` parts build earlier commits.
           fetch-depth: 0
       - uses: actions/setup-go@v5
         with:

@@ -44,6 +44,8 @@ pub(crate) enum Part {
     Stores,
     /// The command line, the console, the benchmark and the packages.
     Tools,
+    /// A rolling upgrade from an earlier commit, and its rollback.
+    Upgrade,
     /// All other integration tests.
     Features,
     /// The CPU time per request, compared with a reference commit.
@@ -59,6 +61,7 @@ const FILE_PREFIXES: &[(Part, &[&str])] = &[
     (Part::Stores, &["fault_bucket_outage", "fault_remote_wal", "fault_tiered_storage", "object_stores"]),
     (Part::Faults, &["fault_"]),
     (Part::Tools, &["bench", "cli_", "console", "cost", "monitoring", "packages"]),
+    (Part::Upgrade, &["upgrade"]),
 ];
 
 impl Part {
@@ -88,7 +91,13 @@ impl Part {
             Self::Seeds => rust_tests::simulate(steps, 1 + commit_number(), SEEDS),
             Self::Mutations => mutations::run(steps),
             Self::Fuzz => fuzz::run(steps, fuzz::MINUTES),
-            Self::Protocol | Self::Clients | Self::Faults | Self::Stores | Self::Tools | Self::Features => {
+            Self::Protocol
+            | Self::Clients
+            | Self::Faults
+            | Self::Stores
+            | Self::Tools
+            | Self::Upgrade
+            | Self::Features => {
                 integration::full_length(steps, |file| Self::of_file(file) == self);
             }
             Self::Cpu => perf(steps, &["cpu"]),
