@@ -7,7 +7,6 @@
 use std::fmt::Write as _;
 
 use crate::protection::unmet_protection;
-use crate::removed::replacement_of;
 
 /// The outcome of setting an unsupported key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,9 +31,9 @@ pub(crate) struct UnsupportedKeys {
 }
 
 impl UnsupportedKeys {
-    /// Returns the outcome of setting a key, or `None` if it is neither listed nor removed, and promises no protection.
+    /// Returns the outcome of setting a key, or `None` if it is not listed, and promises no protection.
     pub(crate) fn classify(&self, name: &str, value: &str) -> Option<Verdict> {
-        if let Some(reason) = unmet_protection(name, value).or_else(|| replacement_of(name)) {
+        if let Some(reason) = unmet_protection(name, value) {
             return Some(Verdict::Rejected(reason));
         }
         if self.plugin_prefixes.iter().any(|prefix| name.starts_with(prefix)) {

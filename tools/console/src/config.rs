@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
-use sakia_config::{BROKER_KEYS, find_key, replacement_of};
+use sakia_config::{BROKER_KEYS, find_key};
 use sakia_schemas::{RegistryConfigError, SchemaRegistryConfig};
 use sakia_security::config::{ClientAuth, ClientSecurityConfig, HttpSecurityConfig, SecurityConfigErrors};
 
@@ -24,8 +24,6 @@ const DEFAULT_ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::L
 pub enum ConsoleConfigError {
     #[error("{key} {reason}")]
     Invalid { key: String, reason: &'static str },
-    #[error("{key} no longer exists. {replacement}")]
-    Removed { key: String, replacement: &'static str },
     #[error(transparent)]
     Security(#[from] SecurityConfigErrors),
     #[error(transparent)]
@@ -46,7 +44,7 @@ fn is_unknown(key: &str) -> bool {
     match key.strip_prefix("console.") {
         Some(name) if name.starts_with("ssl.") => find_key(BROKER_KEYS, name).is_none(),
         Some(_) => ![LISTEN_KEY, ALLOWED_HOSTS, RECORDS, TOKEN].contains(&key),
-        None => key.starts_with("http.console."),
+        None => false,
     }
 }
 
@@ -81,10 +79,7 @@ impl ConsoleConfig {
         properties: &BTreeMap<String, String>,
     ) -> Result<Self, ConsoleConfigError> {
         if let Some(key) = properties.keys().find(|key| is_unknown(key)) {
-            return Err(match replacement_of(key) {
-                Some(replacement) => ConsoleConfigError::Removed { key: key.clone(), replacement },
-                None => invalid(key, "is not a setting of the console; `sakia console --help` lists them"),
-            });
+            return Err(invalid(key, "is not a setting of the console; `sakia console --help` lists them"));
         }
         let value = |key: &str| properties.get(key).map(|value| value.trim());
         let address =
@@ -163,6 +158,5 @@ pub(crate) mod tests {
             let message = read(pair).err().unwrap().to_string();
             assert!(message.starts_with(pair.split('=').next().unwrap()), "{message}");
         }
-        assert!(read("http.console.records.enable=false").err().unwrap().to_string().contains("`console.records`"));
     }
 }

@@ -77,10 +77,6 @@ fn exit_with_usage(error: &clap::Error) -> ! {
         let summary: Vec<_> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
         output::print_error(&CliError::invalid(summary.join(" ").trim_start_matches("error: ")));
     }
-    if std::env::args_os().skip(1).take(2).eq(["cluster", "validate"]) {
-        eprintln!("sakia: `sakia cluster validate` is now `sakia selftest --faults`");
-        std::process::exit(error.exit_code());
-    }
     error.exit()
 }
 

@@ -147,16 +147,14 @@ fn value_that_the_controller_publishes_for_elections_is_not_a_cluster_default() 
 }
 
 #[test]
-fn stored_value_of_a_removed_key_is_skipped_and_can_be_deleted_but_not_changed() {
+fn stored_value_of_an_unknown_key_blocks_no_other_change() {
     let name = "remote.wal.price.puts.1000";
     let (config, skipped) = derive(&[], &[(name, "1")], &[(name, "1"), (INTERVAL, "20")]);
-    assert_eq!(skipped, [name, name]);
+    assert_eq!(skipped, [""; 0], "as in Kafka, an unknown key is accepted");
     assert_eq!(config.current().wal.upload_interval, Duration::from_millis(20));
     for scope in [DynamicScope::Cluster, NODE] {
         config.validate(scope, configs(&[(INTERVAL, "30")])).expect("the key can be deleted");
         config.validate(scope, configs(&[(name, "1"), (INTERVAL, "30")])).expect("other keys can be changed");
-        let error = config.validate(scope, configs(&[(name, "2")])).unwrap_err();
-        assert!(error.to_string().contains("remote.wal.price.overrides"), "{error}");
     }
 }
 

@@ -40,6 +40,21 @@ fn stray_keys_of_clients_plugins_and_old_releases_only_warn() {
 }
 
 #[test]
+fn keys_that_the_changelog_lists_as_gone_only_warn() {
+    let changelog = include_str!("../../../../CHANGELOG.md");
+    let rows = changelog.lines().skip_while(|line| *line != "| Keys | Step |").take_while(|line| !line.is_empty());
+    let names: Vec<&str> =
+        rows.filter_map(|row| row.split('|').nth(1)).flat_map(|keys| keys.split('`').skip(1).step_by(2)).collect();
+    assert_eq!(names.len(), 31);
+    for name in names {
+        for value in if name.ends_with(".enable") { ["true", "false"] } else { ["1", "user:password"] } {
+            let (severity, message) = only_problem(name, value);
+            assert!(severity == Warning && message.starts_with("unknown config key"), "{message}");
+        }
+    }
+}
+
+#[test]
 fn key_of_another_product_that_promises_protection_is_an_error_unless_it_is_off() {
     for (name, value, remedy) in [
         ("rsm.config.encryption.enabled", "true", "`sse`"),

@@ -126,7 +126,10 @@ fn find_misspelled_prefix(name: &str) -> Option<String> {
         edit_distance(prefix.trim_end_matches('.'), &start.join(".")) <= NEAR_MISS_DISTANCE.min(prefix.len() / 4)
     };
     let prefix = [LISTENER_PREFIX, "http."].into_iter().find(|prefix| is_near(prefix))?;
-    let has_security_key = name.match_indices('.').any(|(dot, _)| is_security_key(&name[dot + 1..]));
+    // A listener's name can contain dots. After `http.`, more than one further word names another component.
+    let prefix_words_max = if prefix == LISTENER_PREFIX { usize::MAX } else { 2 };
+    let has_security_key =
+        name.match_indices('.').take(prefix_words_max).any(|(dot, _)| is_security_key(&name[dot + 1..]));
     has_security_key.then(|| format!("unknown config key `{name}`; did you mean the prefix `{prefix}`?"))
 }
 

@@ -221,9 +221,7 @@ fn merge(mut file: Properties, overrides: Properties) -> Properties {
     if overrides.get("schema.registry.url").is_some_and(|url| file.get("schema.registry.url") != Some(url)) {
         file.remove("schema.registry.basic.auth.user.info");
     }
-    // The console rejects the keys that it had on a node, because some of them restricted access.
-    let is_read = |key: &str| is_client_key(key) || key.starts_with("http.console.");
-    file.into_iter().chain(overrides).filter(|(key, _)| is_read(key)).collect()
+    file.into_iter().chain(overrides).filter(|(key, _)| is_client_key(key)).collect()
 }
 
 fn is_client_key(key: &str) -> bool {

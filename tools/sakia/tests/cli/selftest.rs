@@ -76,9 +76,3 @@ fn missing_credentials_are_one_short_error() {
     assert!(error.contains("set AWS_ACCESS_KEY_ID") && error.len() < 300, "{report:#}");
     assert!(!String::from_utf8_lossy(&output.stdout).contains("--bucket"));
 }
-
-#[test]
-fn former_command_names_its_replacement() {
-    let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(["cluster", "validate"]).output().expect("starts");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("sakia selftest --faults"));
-}
