@@ -72,7 +72,7 @@ class Deployment:
 
     def start(self):
         command = [binary("sakia"), "server", *self.arguments, "--override", "shards=1", "--input", "watched"]
-        return self.sandbox.spawn(self.name, command, self.variables)
+        return self.sandbox.spawn(self.name, [*command, "--new-cluster"], self.variables)
 
     def metadata(self, process, port, host="127.0.0.1"):
         """Waits until the listener that had `port` in the original lists a broker, and returns its response."""

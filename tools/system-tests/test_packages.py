@@ -39,6 +39,8 @@ ZONES = [
     {"name": "eu-west-1c", "number": 3, "brokers": 1, "controllers": 1},
 ]
 LOAD_BALANCERS = {"enabled": True, "type": "LoadBalancer", "host": "$(POD_NAME).example.com"}
+SASL_LISTENERS = dict.fromkeys(["client", "internal", "controller"], "SASL_SSL")
+TLS_LISTENERS = dict.fromkeys(["client", "internal", "controller"], "SSL")
 ALL_FEATURES = {
     "ipv6": True,
     "listeners": {"external": "SASL_SSL"},
@@ -295,9 +297,9 @@ def test_chart_passes_helm_lint(artifact, arguments):
         ({"config": {"node.id": 1}}, "node.id"),
         ({"broker": {}}, "broker"),
         ({"console": {"config": {"console.listen": "0.0.0.0:80"}}}, "console.listen"),
-        ({"listeners": {"client": "SASL_SSL"}}, "its own sasl.* keys"),
-        ({"listeners": {"client": "SSL"}, "console": {"config": {"ssl.keystore.location": "/a"}}}, "auth.token"),
-        ({"listeners": {"client": "SASL_SSL"}, "console": {"enabled": False}, "rebalancer": {"enabled": True}}, "sasl"),
+        ({"listeners": SASL_LISTENERS}, "its own sasl.* keys"),
+        ({"listeners": TLS_LISTENERS, "console": {"config": {"ssl.keystore.location": "/a"}}}, "auth.token"),
+        ({"listeners": SASL_LISTENERS, "console": {"enabled": False}, "rebalancer": {"enabled": True}}, "sasl"),
         ({"config": {"log.dirs": "/a"}}, "log.dirs"),
         ({"controllers": {"storage": {"drives": 2}}}, "drives"),
         ({"external": {"enabled": True}}, "set listeners.external"),
@@ -408,7 +410,8 @@ class ClientPod(Pod):
 @pytest.mark.full
 @pytest.mark.parametrize("component", ["console", "rebalancer"])
 def test_chart_clients_are_optional_and_lack_the_privileges_of_the_nodes(component):
-    assert Release(values={"console": {"enabled": False}, "listeners": {"client": "SASL_SSL"}}).all("Deployment") == []
+    values = {"console": {"enabled": False}, "listeners": SASL_LISTENERS}
+    assert Release("--is-upgrade", values=values).all("Deployment") == []
     pod = ClientPod(Release("--values", SECURE_VALUES, values=ALL_FEATURES), component)
     assert pod.container["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
     assert "serviceAccountName" not in pod.spec
@@ -787,6 +790,7 @@ def test_debian_package_runs_under_systemd_and_never_deletes_data(sandbox, artif
     install()
     start("sakia")
     assert_has_records(machine)
+    assert machine.output_of("ls", "/var/lib/sakia-first-start") == "sakia-controller\n"
 
     # The second unit has no configuration file yet, which a restart would not change.
     machine.run("systemctl", "start", "sakia-controller")

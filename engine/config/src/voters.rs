@@ -3,6 +3,7 @@
 //! These keys only get a node started. Once a quorum exists, its voters and their addresses come from the metadata log.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use sakia_metadata::feature::FORMAT_LEVELS;
@@ -44,8 +45,10 @@ pub struct QuorumConfig {
     pub is_standalone: bool,
     /// `controller.quorum.auto.join.enable`.
     pub auto_join: bool,
-    /// `controller.quorum.founding.enable`.
-    pub founding_enabled: bool,
+    /// `controller.quorum.founding.enable`, if it is set.
+    pub founding_enabled: Option<bool>,
+    /// `controller.quorum.founding.permit.file`.
+    pub founding_permit_file: Option<PathBuf>,
     /// `controller.quorum.founding.delay.ms`.
     pub founding_delay: Duration,
     /// The levels of `sakia.version` that this node supports. No key sets them, but a test can act as another release.
@@ -61,7 +64,8 @@ impl Default for QuorumConfig {
             bootstrap_servers: Vec::new(),
             is_standalone: false,
             auto_join: false,
-            founding_enabled: true,
+            founding_enabled: None,
+            founding_permit_file: None,
             founding_delay: Duration::ZERO,
             format_levels: FORMAT_LEVELS,
             initial_scram_users: Vec::new(),
@@ -73,6 +77,13 @@ pub(crate) fn parse_initial_scram_users(config: &mut BrokerConfig, values: &Conf
     let name = "initial.scram.users";
     let users = InitialScramUser::parse_list(values.properties().get(name).map_or("", String::as_str));
     config.quorum.initial_scram_users = users.map_err(|error| invalid(name, HIDDEN, &error.to_string()))?;
+    Ok(())
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "`Effect::Parse` requires this signature")]
+pub(crate) fn parse_founding(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    let name = "controller.quorum.founding.enable";
+    config.quorum.founding_enabled = values.is_set(name).then(|| values.get(name).is_true());
     Ok(())
 }
 

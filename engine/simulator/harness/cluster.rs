@@ -548,6 +548,12 @@ impl Node {
         self.config = Arc::new(parse_config(&self.properties));
     }
 
+    /// Returns keys to their defaults for the node's next start.
+    pub fn remove_properties(&mut self, names: &[&str]) {
+        self.properties.retain(|name, _| !names.contains(&name.as_str()));
+        self.set_properties(&[]);
+    }
+
     fn lose_disk(&mut self, world: &World) {
         self.crash(Crash::PowerLoss);
         self.machine.power_on();
@@ -705,6 +711,8 @@ pub const TWO_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal";
 pub const THREE_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal,az3=s3://sakia-az3/wal";
 
 const DEFAULT_CONFIGS: &[(&str, &str)] = &[
+    // Founding stays on after the first start, so that the other guards against a second cluster are tested.
+    ("controller.quorum.founding.enable", "true"),
     // The checkers read the whole journal, so it is kept small.
     ("log.journal.bytes", "524288"),
     // Many tests count the objects and requests of the remote WAL, so backups are enabled only where they matter.

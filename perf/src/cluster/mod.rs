@@ -150,6 +150,10 @@ impl Cluster {
             if id != CONTROLLER_ID {
                 properties += &security_properties;
             }
+            // Unlike `--new-cluster`, the key is also known to the binary of a reference commit.
+            if id == CONTROLLER_ID && jars.is_none() {
+                properties += "controller.quorum.founding.enable=true\n";
+            }
             properties += &match spec.product {
                 Product::Sakia => sakia_properties(spec, http_port, bucket_port),
                 Product::Kafka => kafka::CONFIGS.to_owned(),

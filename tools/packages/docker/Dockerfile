@@ -11,7 +11,8 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 sakia \
     && useradd --uid 10001 --gid 10001 --no-log-init --home-dir /var/lib/sakia --shell /usr/sbin/nologin sakia \
-    && install -d -o sakia -g sakia -m 0750 /var/lib/sakia \
+    && install -d -o sakia -g sakia -m 0750 /var/lib/sakia /var/lib/sakia/data \
+    && install -o sakia -g sakia -m 0640 /dev/null /var/lib/sakia/data/first-start \
     && install -d /etc/sakia /usr/share/doc/sakia
 COPY --from=release --chmod=755 sakia /usr/local/bin/sakia
 COPY --from=release --chmod=644 LICENSE THIRD-PARTY-LICENSES.txt /usr/share/doc/sakia/

@@ -38,6 +38,8 @@ const EXAMPLES: &str = "\
 With --json, the log goes to standard output as one JSON object per line.
 
 Examples:
+  # Start a controller of a new cluster for the first time.
+  sakia server --config controller.properties --new-cluster
   # Start a node.
   sakia server --config server.properties
   # Start a small node for tests, without a config file.
@@ -50,6 +52,9 @@ Examples:
 pub(crate) struct ServerArgs {
     #[command(flatten)]
     config: ServerConfigArgs,
+    /// Let this controller found a cluster if its metadata log is empty; use it only for a cluster's first start
+    #[arg(long)]
+    new_cluster: bool,
     /// Whether to stop when standard input is closed
     #[arg(long, hide = true, value_enum, default_value_t = Input::Ignored)]
     input: Input,
@@ -70,6 +75,9 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
         }
     }
     let mut config = config.ok_or_else(|| properties::rejection(&findings))?;
+    if args.new_cluster {
+        config.quorum.founding_enabled = Some(true);
+    }
 
     if !config.huge_pages_enabled
         && let Err(error) = sakia_io::disable_huge_pages()

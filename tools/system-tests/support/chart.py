@@ -75,7 +75,12 @@ class Pod:
         fields["status.hostIP"] = HOST_IP
         variables = {}
         for source in self.container.get("envFrom", []):
-            variables |= self.release.secrets[source["secretRef"]["name"]]
+            match source:
+                case {"configMapRef": {"name": name, "optional": True}}:
+                    config_maps = {one["metadata"]["name"]: one["data"] for one in self.release.all("ConfigMap")}
+                    variables |= config_maps.get(name, {})
+                case _:
+                    variables |= self.release.secrets[source["secretRef"]["name"]]
         for variable in self.container["env"]:
             match variable:
                 case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:

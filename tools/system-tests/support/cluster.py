@@ -32,6 +32,7 @@ BUCKET = "sakia-wal"
 # The access key and secret key of the embedded bucket.
 CREDENTIALS = ("sakia", "sakia-secret")
 DEV_STOP_TIMEOUT = 11
+FOUNDING = "controller.quorum.founding.enable"
 # The clusters of this module upload every record. This restores the default, with which brokers choose the cheaper
 # path, at request prices for which the light load of a test can be worth uploading.
 DEFAULT_REPLICATION = {
@@ -75,7 +76,13 @@ def run_binary(name, *args, variables=None, timeout=120, wrapper=()):
 
 
 def spawn_server(sandbox, name, config, variables):
-    """Starts `sakia server`, which shuts down cleanly when its standard input is closed."""
+    """Starts `sakia server`, which shuts down cleanly when its standard input is closed.
+
+    A controller may found a cluster at every start, unless `config` has another value for that key, or None to omit it.
+    """
+    if "controller" in config.get("process.roles", ""):
+        config = {FOUNDING: "true", **config}
+    config = {key: value for key, value in config.items() if (key, value) != (FOUNDING, None)}
     path = sandbox.write_properties(name, config)
     return sandbox.spawn(name, [binary("sakia"), "server", "--config", path, "--input", "watched"], variables)
 

@@ -58,6 +58,7 @@ class ControlPlane:
             "service-account-signing-key-file": key,
             "service-cluster-ip-range": "10.96.0.0/24,fd00:96::/112",
             "kubelet-preferred-address-types": "InternalIP",
+            "authorization-mode": "RBAC",
             "disable-admission-plugins": "TaintNodesByCondition",
         }
         spawn("kube-apiserver", api_server)

@@ -285,6 +285,7 @@ mod tests {
             texts.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         if role == LogDirRole::Controller {
             texts.insert("controller.quorum.voters".to_owned(), format!("{node}@machine:9093"));
+            texts.insert("controller.quorum.founding.enable".to_owned(), "true".to_owned());
         }
         let config = Arc::new(BrokerConfig::from_properties(&texts).unwrap().0);
         let spawner = machine.spawner();

@@ -154,13 +154,23 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     key(
         "controller.quorum.founding.enable",
         ConfigType::Boolean,
-        "true",
-        Effect::Set(|config, value| config.quorum.founding_enabled = value.is_true()),
-        "Whether a controller with an empty metadata log may found a new cluster. Set it to `false` after the first \
-         start, so that nodes whose volumes are missing never do. A controller can still join its quorum with a new \
-         disk, and be restored.",
+        "false",
+        Effect::Parse(voters::parse_founding),
+        "Whether a controller with an empty metadata log may found a new cluster. `sakia server --new-cluster` turns \
+         it on for one start. While it is on, nodes whose volumes are missing can found a second cluster. A controller \
+         does not need it to join its quorum with a new disk, or to be restored.",
     )
     .on_controllers(),
+    key(
+        "controller.quorum.founding.permit.file",
+        ConfigType::String,
+        "",
+        Effect::Set(|config, value| config.quorum.founding_permit_file = value.optional_text().map(Into::into)),
+        "A file that allows founding while it exists, unless `controller.quorum.founding.enable` is set. The \
+         controller deletes it once it belongs to a cluster. The packages create it when they are first installed. A \
+         relative path starts at `metadata.log.dir`.",
+    )
+    .on_any_node(),
     key(
         "controller.quorum.founding.delay.ms",
         ms(0, 5_000),

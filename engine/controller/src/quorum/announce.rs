@@ -96,7 +96,7 @@ impl Controller {
         if self.0.voters.is_founding() {
             self.found_quorum(&mut announcer, founding_check).await;
         }
-        // The setting is no evidence, and may have been turned off before the first start by mistake.
+        // The setting is no evidence, because the option for the first start may have been forgotten.
         if self.0.config.founding_enabled
             && self.0.voters.knows_of_cluster()
             && let Err(error) = fs::replace_file(&self.0.config.dir.join(CLUSTER_EXISTS_FILE), Vec::new()).await
@@ -117,7 +117,7 @@ impl Controller {
                     None if self.leader().is_none() && warn_at.take_if(|at| *at <= now()).is_some() => warn!(
                         "found no active controller; still trying. If an earlier message says why this node founds no \
                          cluster, follow its advice. Otherwise, check controller.quorum.bootstrap.servers. A new \
-                         cluster needs controller.quorum.founding.enable=true, and its first controllers in \
+                         cluster needs `sakia server --new-cluster`, and its first controllers in \
                          controller.quorum.voters, even if there is only one"
                     ),
                     None => {}
@@ -141,11 +141,19 @@ impl Controller {
 
     /// Prevents this node from founding a quorum if its config or an earlier process says that its cluster exists.
     pub(crate) async fn load_cluster_evidence(&self) -> io::Result<()> {
-        if !self.0.config.founding_enabled {
-            self.forbid_founding("controller.quorum.founding.enable is false");
-        }
         if fs::exists(&self.0.config.dir.join(CLUSTER_EXISTS_FILE)).await? {
             self.forbid_founding("an earlier start of this node has found that its cluster exists");
+        }
+        if !self.0.config.founding_enabled && self.0.voters.is_founding() {
+            self.0.voters.forbid_founding();
+            warn!(
+                dir = %self.0.config.dir.display(),
+                "the metadata log is empty, and controller.quorum.founding.enable is false; waiting for its other \
+                 controllers instead of founding a second cluster. If this is the first start of a new cluster, start \
+                 every initial controller once with `sakia server --new-cluster`, or with the variable \
+                 SAKIA_CONTROLLER_QUORUM_FOUNDING_ENABLE=true. If a volume is not mounted, mount it and restart this \
+                 node. If all disks are lost, run `sakia cluster restore`; see docs/operations/restore.md"
+            );
         }
         Ok(())
     }

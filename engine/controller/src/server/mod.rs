@@ -35,6 +35,7 @@ mod elect_leaders;
 mod error;
 mod error_responses;
 mod features;
+mod founding_permit;
 mod heartbeat;
 mod impaired_leaders;
 mod metadata_stream;
@@ -166,7 +167,9 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         running_controller,
         stop,
     } = process;
+    let permit = founding_permit::find(&process_config).await;
     let config = ControllerConfig {
+        founding_enabled: process_config.quorum.founding_enabled.unwrap_or(permit.is_some()),
         session_timeout: process_config.session_timeout,
         directory_id,
         cluster_id: process_config.cluster_id.clone(),
@@ -215,6 +218,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     });
     let impairment_task = spawn(Background, impaired_leaders::run(controller.clone()));
     let defaults_task = spawn(Background, configs.clone().run_cluster_defaults_loop());
+    let permit_task = permit.map(|path| spawn(Foreground, founding_permit::delete_when_used(controller.clone(), path)));
     let quorum_tasks = [
         spawn(Foreground, features::run_format_level_loop(controller.clone(), process_config.clone())),
         spawn(Foreground, api.initial_users.clone().run(controller.clone())),
@@ -229,6 +233,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         Err(error) => Err(error),
     };
     drop((metrics_task, usage_task, rebalance_task, takeover_task, defaults_task, impairment_task, quorum_tasks));
+    drop(permit_task);
     running_controller.borrow_mut().take();
     controller.shutdown().await;
     result

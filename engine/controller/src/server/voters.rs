@@ -37,7 +37,6 @@ pub(super) fn with_quorum_config(config: ControllerConfig, process: &BrokerConfi
         auto_join: quorum.auto_join,
         is_static_voter: static_endpoint.is_some(),
         format_levels: quorum.format_levels,
-        founding_enabled: quorum.founding_enabled,
         founding_delay: quorum.founding_delay,
         ..config
     }
@@ -47,7 +46,7 @@ pub(super) fn with_quorum_config(config: ControllerConfig, process: &BrokerConfi
 pub(super) async fn warn_about_founding_config(controller: Controller, config: Arc<BrokerConfig>) {
     let quorum = &config.quorum;
     let is_sole_static_voter = quorum.voters.len() == 1 && quorum.bootstrap_servers.is_empty();
-    if !quorum.founding_enabled || (!quorum.is_standalone && !is_sole_static_voter) {
+    if quorum.founding_enabled != Some(true) || (!quorum.is_standalone && !is_sole_static_voter) {
         return;
     }
     while controller.image().voters.keys().all(|id| *id == config.node_id) {

@@ -75,6 +75,18 @@ fn brokers_do_not_join_an_empty_cluster_on_the_bucket_of_another() {
 }
 
 #[test]
+fn nodes_on_empty_disks_found_no_cluster_by_default() {
+    let mut cluster = combined_cluster(3);
+    assert_eq!(start(&mut cluster), 3);
+    lose_all_disks(&mut cluster);
+    for node in &mut cluster.brokers {
+        // Without a bucket, nothing else shows that the cluster exists.
+        node.remove_properties(&[FOUNDING, "remote.wal.storage.url"]);
+    }
+    assert_start_is_refused(&mut cluster, "start every initial controller once with `sakia server --new-cluster`");
+}
+
+#[test]
 fn setting_forbids_founding_but_not_the_replacement_of_a_disk() {
     let mut cluster = combined_cluster(3);
     configure(&mut cluster, FOUNDING, "false");

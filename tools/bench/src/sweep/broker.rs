@@ -61,6 +61,7 @@ pub(super) fn identity(port: u16, controller_port: u16) -> Properties {
         ("node.id", "1"),
         ("listeners", &format!("PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}")),
         ("controller.quorum.voters", &format!("1@127.0.0.1:{controller_port}")),
+        ("controller.quorum.founding.enable", "true"),
         ("offsets.topic.replication.factor", "1"),
         ("group.initial.rebalance.delay.ms", "0"),
     ];

@@ -4,13 +4,14 @@
 
 use super::{Origin, Sources};
 
-const DEFAULTS: [(&str, &str); 22] = [
+const DEFAULTS: [(&str, &str); 23] = [
     ("process.roles", "broker,controller"),
     ("node.id", "1"),
     ("listeners", "PLAINTEXT://:9092"),
     ("controller.listener.names", "CONTROLLER"),
     // Unlike `log.dirs`, this key does not hide the other one if the user sets that.
     ("log.dir", "sakia-data"),
+    ("controller.quorum.founding.enable", "true"),
     // There are no other nodes, and no other members of a group, to wait for.
     ("controller.quorum.founding.delay.ms", "0"),
     ("group.initial.rebalance.delay.ms", "0"),

@@ -182,8 +182,9 @@ impl Layout {
         let url = self.storage_url();
         let partitions = self.partitions.to_string();
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
-        let texts: [(&str, &str); 23] = [
+        let texts: [(&str, &str); 24] = [
             ("controller.quorum.voters", &voters),
+            ("controller.quorum.founding.enable", "true"),
             ("controller.listener.names", "CONTROLLER"),
             ("num.partitions", &partitions),
             ("default.replication.factor", "2"),

@@ -146,6 +146,7 @@ impl Cluster {
             ("process.roles", "controller"),
             ("node.id", "3"),
             ("listeners", "CONTROLLER://0.0.0.0:9093"),
+            ("controller.quorum.founding.enable", "true"),
             ("num.partitions", "2"),
             ("default.replication.factor", "2"),
         ];

@@ -143,7 +143,8 @@ spec:
             {{- with $values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          {{- with $values.envFrom }}
+          {{- $firstStart := dict "configMapRef" (dict "name" (printf "%s-first-start" $name) "optional" true) }}
+          {{- with concat (ternary (list) (list $firstStart) $isBroker) ($values.envFrom | default list) }}
           envFrom:
             {{- toYaml . | nindent 12 }}
           {{- end }}
