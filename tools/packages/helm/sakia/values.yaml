@@ -35,7 +35,8 @@ tieredStorage:
   # Tiered storage, such as s3://my-bucket/tier?region=eu-west-1.
   url: ""
 
-# The security protocol of each listener. Put the keys of TLS and SASL into `config`.
+# The security protocol of each listener. Put the keys of TLS and SASL into `config`. If `client` is secured,
+# `internal` and `controller` must be too, or `networkPolicy` must be enabled.
 listeners:
   client: PLAINTEXT
   internal: PLAINTEXT
@@ -74,7 +75,8 @@ networkPolicy:
 # Without a token, a scraper must use the IP address of a pod, as the ServiceMonitors do, or a name that
 # `http.allowed.hosts` in `config` lists.
 http:
-  # The name of a Secret whose key `token` becomes `http.auth.token`.
+  # The name of a Secret whose key `token` becomes `http.auth.token`. A console without a login, a token or required
+  # certificates of its own demands that token too, and shows no records.
   tokenSecret: ""
 
 # Config keys for all nodes. They override the chart's own, and are stored in a ConfigMap. Refer to a secret with a
@@ -131,7 +133,7 @@ brokers:
   priorityClassName: ""
 
 controllers:
-  # Config keys for controllers only. After the first start, add `controller.quorum.founding.enable: false`.
+  # Config keys for controllers only.
   config: {}
   resources:
     requests: {cpu: 250m, memory: 1Gi}

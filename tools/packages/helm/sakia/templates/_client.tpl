@@ -6,6 +6,7 @@ The ConfigMap and the Deployment of a client of the cluster, which is the consol
 {{- $root := .root -}}
 {{- $name := printf "%s-%s" (include "sakia.name" $root) .component -}}
 {{- $values := get $root.Values .component -}}
+{{- $hasHttpToken := contains "${dir:/etc/sakia/http:" .properties -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -76,6 +77,9 @@ spec:
             {{- range $index, $secret := $values.secrets }}
             - {name: secret-{{ $index }}, mountPath: /etc/sakia/secrets/{{ $secret }}, readOnly: true}
             {{- end }}
+            {{- if $hasHttpToken }}
+            - {name: http, mountPath: /etc/sakia/http, readOnly: true}
+            {{- end }}
       volumes:
         - name: config
           configMap:
@@ -84,5 +88,10 @@ spec:
         - name: secret-{{ $index }}
           secret:
             secretName: {{ $secret | quote }}
+        {{- end }}
+        {{- if $hasHttpToken }}
+        - name: http
+          secret:
+            secretName: {{ $root.Values.http.tokenSecret | quote }}
         {{- end }}
 {{- end }}

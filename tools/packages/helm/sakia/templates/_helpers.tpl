@@ -66,12 +66,34 @@ capabilities:
 ipFamilyPolicy: {{ if .Values.ipv6 }}PreferDualStack{{ else }}SingleStack{{ end }}
 {{- end }}
 
-{{/* Not empty if the external listener admits clients that have not authenticated. */}}
-{{- define "sakia.isExternalAnonymous" -}}
-{{- $protocol := .Values.listeners.external -}}
-{{- $config := merge (dict) (.Values.brokers.config | default dict) (.Values.config | default dict) -}}
-{{- $clientAuth := get $config "listener.name.external.ssl.client.auth" | default (get $config "ssl.client.auth") -}}
+{{/* Not empty if a listener admits peers that have not authenticated. Takes `root` and `listener`. */}}
+{{- define "sakia.isAnonymous" -}}
+{{- $values := .root.Values -}}
+{{- $protocol := get $values.listeners .listener -}}
+{{- $nodes := ternary $values.controllers $values.brokers (eq .listener "controller") -}}
+{{- $config := merge (dict) ($nodes.config | default dict) ($values.config | default dict) -}}
+{{- $key := printf "listener.name.%s.ssl.client.auth" .listener -}}
+{{- $clientAuth := get $config $key | default (get $config "ssl.client.auth") -}}
 {{- if or (eq $protocol "PLAINTEXT") (and (eq $protocol "SSL") (ne $clientAuth "required")) }}true{{ end -}}
+{{- end }}
+
+{{- define "sakia.isExternalAnonymous" -}}
+{{ include "sakia.isAnonymous" (dict "root" . "listener" "external") }}
+{{- end }}
+
+{{/* The listeners between the nodes through which a peer could avoid the protection of the client listener. */}}
+{{- define "sakia.openListeners" -}}
+{{- $protocols := .Values.listeners -}}
+{{- $isClientAnonymous := include "sakia.isAnonymous" (dict "root" . "listener" "client") -}}
+{{- $open := list -}}
+{{- range $listener := list "internal" "controller" -}}
+  {{- $isAnonymous := include "sakia.isAnonymous" (dict "root" $ "listener" $listener) -}}
+  {{- $isPlaintext := eq (get $protocols $listener) "PLAINTEXT" -}}
+  {{- if or (and $isAnonymous (not $isClientAnonymous)) (and $isPlaintext (ne $protocols.client "PLAINTEXT")) -}}
+    {{- $open = append $open (printf "listeners.%s" $listener) -}}
+  {{- end -}}
+{{- end -}}
+{{- join " and " $open -}}
 {{- end }}
 
 {{/* HTTP or HTTPS. Takes `root` and `role`. */}}
@@ -102,6 +124,11 @@ ipFamilyPolicy: {{ if .Values.ipv6 }}PreferDualStack{{ else }}SingleStack{{ end 
 {{- end -}}
 {{- if eq (int $brokers) 0 -}}
   {{- fail "at least one zone needs a broker" -}}
+{{- end -}}
+{{- $open := include "sakia.openListeners" . -}}
+{{- if and $open (not .Values.networkPolicy.enabled) -}}
+  {{- $fix := "use SASL or SSL with ssl.client.auth=required there too, or set networkPolicy.enabled" -}}
+  {{- fail (printf "listeners.client is secured, but every pod could use %s instead; %s" $open $fix) -}}
 {{- end -}}
 {{- $external := .Values.external -}}
 {{- if and $external.enabled (not .Values.listeners.external) -}}
@@ -248,11 +275,23 @@ ipFamilyPolicy: {{ if .Values.ipv6 }}PreferDualStack{{ else }}SingleStack{{ end 
   "console.allowed.hosts"
     (printf "%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[3]s" $service .Release.Namespace (include "sakia.domain" .))
 -}}
-{{- $properties := include "sakia.clientProperties" (dict "root" . "component" "console" "defaults" $defaults) -}}
+{{- $context := dict "root" . "component" "console" "defaults" $defaults -}}
+{{- $properties := include "sakia.clientProperties" $context -}}
+{{- $isProtected := regexMatch "(?m)^console\\.(auth\\.token=.|ssl\\.client\\.auth=required)" $properties -}}
+
+{{- /* The console shows the names that the nodes' token protects. Scrapers have it, so it unlocks no records. */ -}}
+{{- if not (or $isProtected (regexMatch "(?mi)^security\\.protocol=SASL" $properties)) -}}
+  {{- if .Values.http.tokenSecret -}}
+    {{- $_ := set $defaults "console.auth.token" "${dir:/etc/sakia/http:token}" -}}
+    {{- $_ := set $defaults "console.records" "none" -}}
+  {{- else if regexMatch "(?m)^http\\.auth\\.token=." (include "sakia.properties" (dict "root" . "role" "broker")) -}}
+    {{- fail "the nodes have a token, but the console has none; set console.auth.token in console.config" -}}
+  {{- end -}}
+  {{- $properties = include "sakia.clientProperties" $context -}}
+{{- end -}}
 
 {{- /* The console would not start in this case. */ -}}
 {{- $hasKeystore := regexMatch "(?m)^ssl\\.(keystore|key)\\." $properties -}}
-{{- $isProtected := regexMatch "(?m)^console\\.(auth\\.token=|ssl\\.client\\.auth=required)" $properties -}}
 {{- if and (regexMatch "(?mi)^security\\.protocol=SSL$" $properties) $hasKeystore (not $isProtected) -}}
   {{- fail "all visitors would act with the console's certificate; set console.auth.token in console.config" -}}
 {{- end -}}
