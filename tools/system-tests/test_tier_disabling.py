@@ -1,6 +1,8 @@
-"""Disabling tiered storage keeps the records that any replica has on its disk."""
+"""Disabling tiered storage keeps the records that local retention keeps, whichever replicas have them."""
 
 import shutil
+
+import pytest
 
 from support.cluster import EmbeddedBucketCluster, s3_url
 from support.protocol.client import EARLIEST
@@ -22,7 +24,8 @@ class ThreeBrokerCluster(EmbeddedBucketCluster):
         return [path for path in self.bucket_files() if path.endswith("contents")]
 
 
-def test_rebuilt_replica_does_not_decide_what_is_deleted(sandbox):
+@pytest.mark.parametrize("removes_others", [False, True])
+def test_rebuilt_replica_does_not_decide_what_is_deleted(sandbox, removes_others):
     cluster = ThreeBrokerCluster(sandbox, {**CONFIG, "remote.log.metadata.topic.replication.factor": 3}).start_all()
     with cluster.connect() as client:
         config = {"remote.storage.enable": "true", "internal.segment.bytes": "410000"}
@@ -40,6 +43,8 @@ def test_rebuilt_replica_does_not_decide_what_is_deleted(sandbox):
 
     changes = ("remote.storage.enable=false", "remote.log.delete.on.disable=true")
     cluster.admin("config", "alter", TOPIC, *changes, "--yes", node=1)
+    if removes_others:
+        cluster.admin("topic", "reassign", TOPIC, "--partition", "0", "--replicas", "2", "--yes", node=1)
     cluster.admin("config", "alter", TOPIC, "remote.log.delete.on.disable=false", "--yes", node=1)
     wait_for("the remote segments to be deleted", lambda: not cluster.remote_segments(), 60)
     cluster.stop_node(1)

@@ -1,17 +1,17 @@
 //! Gives all replicas the same local log after tiered storage was disabled for their topic (KIP-950).
 //!
-//! Local logs start at different offsets. A new replica starts after the remote segments (R29), and each replica
-//! applies local retention in its own time. The partition keeps every record that any replica has on its disk, so the
-//! others download those records before the leader's `expiration` deletes the remote segments.
+//! Local logs start at different offsets. A new replica starts after the remote segments (R29), a filling disk evicts
+//! segments, and each replica applies local retention in its own time. The partition keeps every record that local
+//! retention keeps or that any replica has on its disk, and all replicas download those records before the leader's
+//! `expiration` deletes the remote segments.
 //!
-//! Invariant: the result does not depend on who computes it, or when. Local retention has stopped, no replica downloads
-//! below the lowest local log start offset, and a follower is replaced only by a complete log, so it stays the same.
+//! Invariant: no change of the replicas or of the leader deletes a record that local retention keeps.
 
 use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use sakia_io::{TaskPriority, blocking, spawn};
+use sakia_io::{TaskPriority, blocking, fs, spawn};
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchHeader, headers};
@@ -25,6 +25,7 @@ use sakia_remote::tiered::has_valid_checksums;
 use tracing::{debug, info, warn};
 
 use crate::error::TieringError;
+use crate::local_retention::first_retained_offset;
 use crate::metadata_topic::REQUEST_TIMEOUT;
 use crate::partitions::TieredPartition;
 use crate::rebuild::SegmentFinder;
@@ -38,6 +39,10 @@ const DEBUGGING_REPLICA_ID: i32 = -2;
 
 /// A downloaded segment ends with the part that reaches this size. Writing it takes twice as much memory.
 const SEGMENT_BYTES: usize = 16 << 20;
+
+/// The share of its file system that a download leaves free, unless another replica has had space for the records. It
+/// is below the share at which eviction starts, so that the segments of other topics can make room.
+const FREE_PERCENT_MIN: u64 = 10;
 
 /// Where the local logs of a partition's replicas start.
 pub(crate) struct LocalLogStarts {
@@ -84,27 +89,9 @@ pub(crate) async fn local_log_starts(
     Ok(LocalLogStarts { lowest, highest: (record.isr.len() == record.replicas.len()).then_some(highest) })
 }
 
-/// Returns whether this replica must not copy a leader whose local log is incomplete, because it would replace a
-/// follower that may have the only local copy of the earlier records. That follower counts even if it is down, because
-/// it may only be restarting.
-pub(crate) fn must_wait_for_complete_leader(service: &TieredStorage, state: &TieredPartition) -> bool {
-    let is_disabled = state.partition.uses_tiered_storage() && !state.partition.is_tiered();
-    let replaces_follower = |record: &PartitionImage| {
-        let followers = || record.replicas.iter().copied().filter(|broker| record.leader != Some(*broker));
-        followers().any(|broker| broker == service.replicas.config.node_id && record.is_adding(broker))
-            && followers().any(|broker| record.is_removing(broker))
-    };
-    let must_wait = is_disabled
-        && service.replicas.with_image(|image| image.partition(&state.key()).is_some_and(replaces_follower));
-    if must_wait && !state.has_logged_wait_for_leader.replace(true) {
-        info!(
-            topic = state.topic(), partition = %state.key().partition,
-            "tiered storage was disabled, so the reassignment waits until the leader has downloaded its missing \
-             records, for which all replicas must be in sync. If one is lost, give up the records on its disk by \
-             removing it without adding another"
-        );
-    }
-    must_wait
+/// Returns the offset at which the log starts once tiering is disabled.
+pub(crate) fn first_kept_offset(state: &TieredPartition, local_starts: &LocalLogStarts) -> Offset {
+    first_retained_offset(state).map_or(local_starts.lowest, |retained| retained.min(local_starts.lowest))
 }
 
 /// Sends ListOffsets to one replica. Returns `None` if that fails.
@@ -128,7 +115,7 @@ async fn list_offset(
     (result.error_code == ErrorCode::None.code()).then_some(result.offset)
 }
 
-/// Starts a download if tiering was disabled and this replica may be missing records that another one has.
+/// Starts a download if tiering was disabled and this replica may be missing records that the partition keeps.
 pub(crate) fn maybe_spawn_download(service: &Rc<TieredStorage>, state: &Rc<TieredPartition>) {
     let is_needed =
         !state.partition.is_tiered() && state.has_remote_prefix() && !service.replicas.context().is_read_replica();
@@ -155,17 +142,21 @@ pub(crate) fn maybe_spawn_download(service: &Rc<TieredStorage>, state: &Rc<Tiere
     .detach();
 }
 
-/// Prepends segments to the log until it starts as early as that of any other replica.
+/// Prepends segments to the log until it has all records that the partition keeps.
 async fn download(service: &TieredStorage, state: &TieredPartition) -> Result<(), TieringError> {
     let log = state.log();
     let generation = state.generation();
-    let lowest = local_log_starts(service, state).await?.lowest;
+    let local_starts = local_log_starts(service, state).await?;
     loop {
         let _permit = service.download_permit.acquire_one().await;
-        let missing = lowest.max(log.log_start_offset())..log.first_segment_base_offset();
+        let missing =
+            first_kept_offset(state, &local_starts).max(log.log_start_offset())..log.first_segment_base_offset();
         let is_interrupted = state.generation() != generation || state.partition.is_tiered();
         if missing.is_empty() || is_interrupted || state.partition.replica().is_out_of_disk_space() {
             return Ok(());
+        }
+        if missing.end <= local_starts.lowest {
+            check_space(state, &missing).await?;
         }
         let (start, batches) = download_newest(service, state, missing).await?;
         if state.generation() != generation {
@@ -177,6 +168,21 @@ async fn download(service: &TieredStorage, state: &TieredPartition) -> Result<()
             topic = state.topic(), partition = %state.key().partition, base = %log.first_segment_base_offset(),
             "downloaded a segment, because tiered storage was disabled"
         );
+    }
+}
+
+/// Checks that the remote segments with the `missing` records fit on the disk. They may be far larger than any disk.
+async fn check_space(state: &TieredPartition, missing: &Range<Offset>) -> Result<(), TieringError> {
+    let segments = state.readable_segments();
+    let needed = segments.iter().filter(|(remote, end)| remote.metadata.base < missing.end && missing.start < *end);
+    let bytes = needed.map(|(remote, _)| u64::from(remote.metadata.length)).sum();
+    let space = fs::disk_space(state.log().dir()).await.map_err(TieringError::DiskSpace)?;
+    let spare_bytes = space.usable_bytes.saturating_sub(space.total_bytes / 100 * FREE_PERCENT_MIN);
+    // A file system that is shared with others may always be fuller than that, and still have ample space.
+    if bytes <= spare_bytes.max(space.usable_bytes / 100) {
+        Ok(())
+    } else {
+        Err(TieringError::NoSpaceForDownload(bytes))
     }
 }
 

@@ -28,10 +28,17 @@ pub(crate) enum TieringError {
     #[error("broker {0} is out of sync or does not respond, so it is unknown which records it has on its disk")]
     ReplicaUnavailable(BrokerId),
     #[error(
-        "tiered storage has no valid copy of offset {0}, which another replica has on its disk; reassign this replica, \
-         or delete the records up to its local log start offset"
+        "tiered storage has no valid copy of offset {0}, which this replica must download because tiering was \
+         disabled; run `sakia tier repair`, or delete the records up to the replica's local log start offset"
     )]
     MissingRemoteRecords(Offset),
+    #[error(
+        "tiering was disabled, but the disk has no space for {0} bytes that local retention keeps, so they stay in \
+         tiered storage; add space, or give them up by lowering local.retention.ms or local.retention.bytes"
+    )]
+    NoSpaceForDownload(u64),
+    #[error("failed to read the free space of the log directory: {0}")]
+    DiskSpace(#[source] std::io::Error),
     #[error("failed to checkpoint the new log start offset")]
     Checkpoint,
     #[error("failed to record the new log start offset on the controller: {}", .0.name())]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use sakia_config::RetentionLimits;
 use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, wall_clock_ms};
 use sakia_log::retention::RetentionConfig;
+use sakia_protocol::ids::Offset;
 use sakia_remote::tiered::SegmentState;
 use sakia_remote::tiered::event::{EventPartition, PartitionDeleteState};
 use sakia_replica::partition::Partition;
@@ -35,13 +36,7 @@ const MAX_DELETE_BACKOFF: Duration = Duration::from_mins(10);
 pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), TieringError> {
     let state = &task.state;
     let log = state.log();
-    let config = state.partition.config();
-    let extent =
-        LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
-    let RetentionLimits { bytes, age } = config.retention_limits();
-    let limits = RetentionConfig { bytes, age };
-    let start = log_start_after_retention(&state.readable_segments(), limits, extent, wall_clock_ms());
-    let start = start.min(state.partition.high_watermark());
+    let start = start_after_retention(state, state.partition.config().retention_limits());
     if start > log.log_start_offset() {
         let topic = state.topic();
         let partition = state.key().partition;
@@ -66,8 +61,19 @@ pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
     Ok(())
 }
 
-/// Starts the log at the first record on any replica's disk, if tiering was disabled or the remote segments are gone
-/// already, as after `sakia tier repair`. In the first case, it deletes them once no replica needs them.
+/// Returns the offset at which `limits` let the log start, if they delete only records that are in tiered storage.
+pub(crate) fn start_after_retention(state: &TieredPartition, limits: RetentionLimits) -> Offset {
+    let log = state.log();
+    let extent =
+        LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
+    let limits = RetentionConfig { bytes: limits.bytes, age: limits.age };
+    let start = log_start_after_retention(&state.readable_segments(), limits, extent, wall_clock_ms());
+    start.min(state.partition.high_watermark())
+}
+
+/// Starts the log at the first record that belongs on the replicas' disks, if tiering was disabled or the remote
+/// segments are gone already, as after `sakia tier repair`. In the first case, it deletes them once no replica needs
+/// them.
 pub(crate) async fn release_remote_log(task: &LeaderTask) -> Result<(), TieringError> {
     let state = &task.state;
     let log = state.log();
@@ -86,11 +92,12 @@ pub(crate) async fn release_remote_log(task: &LeaderTask) -> Result<(), TieringE
     if state.partition.is_tiered() != was_tiered {
         return Err(TieringError::ConcurrentChange);
     }
-    let start = local_starts.lowest.min(state.partition.high_watermark());
+    let start = if was_tiered { local_starts.lowest } else { disabling::first_kept_offset(state, &local_starts) };
+    let start = start.min(state.partition.high_watermark());
     if start > log.log_start_offset() {
         let topic = state.topic();
         let partition = state.key().partition;
-        info!(topic, %partition, log_start_offset = %start, "deleting the records that no replica has on its disk");
+        info!(topic, %partition, log_start_offset = %start, "deleting the records that are only in tiered storage");
         state.partition.replica().advance_log_start(start);
     }
     persist_log_start(state).await?;

@@ -8,8 +8,8 @@
 //!   `segment_catalog`, and may then delete its local segment.
 //! - **Deletion.** The leader's `expiration` deletes remote segments by retention, and `orphan_cleanup` deletes objects
 //!   that no metadata refers to.
-//! - **Disabling.** Before the remote segments of a topic are deleted, `disabling` has each replica download what only
-//!   other replicas have on their disks.
+//! - **Disabling.** Before the remote segments of a topic are deleted, `disabling` has each replica download what
+//!   `local_retention` keeps, and what other replicas have on their disks.
 //! - **Repair.** `rebuild` derives the events from the objects in the store, after the metadata topic has lost them.
 //!   A leader that finds `gaps` in its log does so by itself.
 //! - **Reads.** The `reader` finds the segment in the catalog and gets its records from the `read_cache`, which
@@ -28,6 +28,7 @@ mod expiration;
 mod gaps;
 mod index_cache;
 mod leader_task;
+mod local_retention;
 mod metadata_topic;
 mod metrics;
 mod orphan_cleanup;

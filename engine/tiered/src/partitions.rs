@@ -13,6 +13,7 @@ use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 use sakia_replica::metrics::to_gauge_value;
 use sakia_replica::partition::{LocalReplica, Partition};
 
+use crate::local_retention::{self, LocalRetentionState};
 use crate::metrics::RemoteLogStats;
 use crate::segment_catalog::{RemoteSegment, SegmentCatalog, matching_end_offset};
 
@@ -30,7 +31,7 @@ impl TieredPartitions {
             catalog: RefCell::default(),
             has_leader_task: Cell::default(),
             is_downloading: Cell::default(),
-            has_logged_wait_for_leader: Cell::default(),
+            local_retention: Cell::new(LocalRetentionState::new(&partition.config())),
             last_orphan_scan: Cell::default(),
             delayed_segment: Cell::default(),
             gap_free_end: Cell::default(),
@@ -44,7 +45,7 @@ impl TieredPartitions {
 
     /// Records whether the partition uses tiered storage under its current config.
     pub(crate) fn on_config_applied(&self, partition: &Partition) {
-        match self.get(partition) {
+        match self.get(partition).inspect(|state| local_retention::update(state)) {
             Some(state) if partition.uses_tiered_storage() => self.tiered.borrow_mut().insert(partition.key(), state),
             _ => self.tiered.borrow_mut().remove(&partition.key()),
         };
@@ -79,8 +80,7 @@ pub(crate) struct TieredPartition {
     pub(crate) has_leader_task: Cell<bool>,
     /// Whether a task is downloading records because tiered storage was disabled. A partition has at most one.
     pub(crate) is_downloading: Cell<bool>,
-    /// Whether this new replica has logged that it waits for the download of its leader.
-    pub(crate) has_logged_wait_for_leader: Cell<bool>,
+    pub(crate) local_retention: Cell<LocalRetentionState>,
     /// The partition's generation and the time at the end of the last scan for orphaned objects.
     pub(crate) last_orphan_scan: Cell<Option<(u64, Instant)>>,
     /// The base offset of the segment that `remote.copy.lag.*` kept from being copied at the last attempt.

@@ -394,9 +394,6 @@ impl RemoteReader for TieredStorage {
             return RemoteAuxState::NotTiered;
         }
         let Some(state) = self.partitions.of_replica(replica) else { return RemoteAuxState::Pending };
-        if disabling::must_wait_for_complete_leader(self, &state) {
-            return RemoteAuxState::Pending;
-        }
         SegmentReader::new(&self.read_cache, &state, None).aux_state(log_start, local_start)
     }
 

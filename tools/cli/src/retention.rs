@@ -100,7 +100,7 @@ fn reduction(change: &AlterableConfig, source: ConfigSource, synonyms: &[Describ
         let is_true = |(_, value): (&str, &str)| value.trim().eq_ignore_ascii_case("true");
         let is_disabled = old.is_some_and(is_true) && !new.is_some_and(is_true);
         return is_disabled
-            .then(|| "Disabling tiered storage deletes the records that no replica has on its disk".to_owned());
+            .then(|| "Disabling tiered storage deletes the records that are beyond local retention".to_owned());
     }
     let (Some(old), Some(new)) = (old, new) else { return Some(format!("The effect of {} is unknown", change.name)) };
     let keeps_fewer = if change.name.ends_with("cleanup.policy") {

@@ -308,7 +308,7 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
             get: |c| c.remote_delete_on_disable.to_string(),
         },
         "Whether setting `remote.storage.enable=false` deletes the topic's remote segments, and with them the \
-         records that no replica has on its disk (KIP-950).",
+         records that are beyond local retention (KIP-950).",
     ),
     key(
         "remote.copy.lag.ms",

@@ -1,4 +1,4 @@
-//! Disabling tiered storage keeps every record that any replica has on its disk, whichever replica leads.
+//! Disabling tiered storage keeps every record that local retention keeps or that any replica has on its disk.
 
 use bytes::Bytes;
 use sakia_io::sim::Crash;
@@ -185,7 +185,7 @@ fn replace_replica_that_is_down() -> (UnevenReplicas, usize) {
 }
 
 #[test]
-fn reassignment_waits_for_a_complete_replica_that_is_restarting() {
+fn replacement_of_a_complete_replica_that_is_restarting_loses_nothing() {
     let (mut test, added) = replace_replica_that_is_down();
     test.fixture.cluster.heal();
     test.wait_until_reassigned();
@@ -194,14 +194,62 @@ fn reassignment_waits_for_a_complete_replica_that_is_restarting() {
 }
 
 #[test]
-fn replica_that_is_lost_can_be_removed_and_then_replaced() {
+fn replica_that_is_lost_can_be_replaced() {
     let (test, added) = replace_replica_that_is_down();
-    test.reassign(&[test.rebuilt]);
-    test.wait_until_reassigned();
-    test.reassign(&[test.rebuilt, added]);
     test.wait_until_reassigned();
     test.fixture.wait_until_empty();
+    assert_eq!((test.fixture.offset(EARLIEST), test.log_of(added).0), (0, 0));
     test.fixture.read_all(FetchSource::Leader);
+}
+
+#[test]
+fn removal_of_the_complete_replicas_loses_nothing_that_local_retention_keeps() {
+    for (local_retention_bytes, is_disabled_first) in [("-2", true), ("70000", true), ("-2", false), ("70000", false)] {
+        let mut test = UnevenReplicas::new(local_retention_bytes);
+        test.set_store(Availability::Down);
+        if is_disabled_first {
+            test.disable();
+        }
+        test.reassign(&[test.rebuilt]);
+        test.wait_until_reassigned();
+        if !is_disabled_first {
+            test.disable();
+            test.fixture.cluster.crash_broker(test.rebuilt, Crash::Kill);
+            test.heal();
+        }
+        test.set_store(Availability::Up);
+        test.fixture.wait_until_empty();
+        assert_eq!((test.fixture.offset(EARLIEST), test.log_of(test.rebuilt).0), (test.start, test.start));
+        test.fixture.read_all(FetchSource::Leader);
+    }
+}
+
+#[test]
+fn raising_local_retention_does_not_bring_back_what_it_has_deleted() {
+    let test = UnevenReplicas::new("70000");
+    test.fixture.alter("local.retention.bytes", "-2");
+    test.disable();
+    test.assert_nothing_else_is_deleted();
+}
+
+#[test]
+fn records_that_no_disk_has_space_for_stay_remote_until_local_retention_gives_them_up() {
+    let test = UnevenReplicas::new("-2");
+    test.reassign(&[test.rebuilt]);
+    test.wait_until_reassigned();
+    let Fixture { cluster, .. } = &test.fixture;
+    cluster.world.run_for(3 * SECOND);
+    let disk = cluster.brokers[test.rebuilt].machine.disk();
+    disk.set_capacity(disk.used_bytes() + (4 << 20));
+    let objects = cluster.tiered_objects();
+    test.disable();
+    cluster.world.run_for(3 * SECOND);
+    assert_eq!((test.fixture.offset(EARLIEST), cluster.tiered_objects()), (0, objects));
+    test.fixture.read_all(FetchSource::Leader);
+
+    test.fixture.alter("local.retention.bytes", "1");
+    test.fixture.wait_until_empty();
+    assert_eq!(test.fixture.offset(EARLIEST), test.log_of(test.rebuilt).0);
 }
 
 #[test]
