@@ -70,6 +70,12 @@ impl WalConfig {
         UPLOAD_BYTES.min(self.queue_bytes / 4)
     }
 
+    /// Returns the zone of the bucket that holds the sequenced streams of a rack's brokers, if buckets have zones.
+    pub fn sequenced_bucket_zone(&self, rack: &str) -> Option<&str> {
+        let buckets = zones::split(&self.url).ok()?;
+        buckets[usize::from(*zones::sequenced_write_order(&buckets, Some(rack)).first()?)].zone
+    }
+
     /// Returns the longest time that an upload may be delayed to save requests (R12).
     pub fn max_upload_delay(&self) -> Duration {
         self.fallback_after / 4

@@ -7,6 +7,7 @@ use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use crate::image::{BrokerImage, Image, PartitionImage};
 use crate::impairment::Impairments;
 use crate::leader_ranking::LeaderRanking;
+use crate::relay::zone_of;
 use crate::store_capability::{OBJECT_ACK_FEATURE, required_level};
 use crate::store_claim::StoreId;
 
@@ -58,7 +59,14 @@ impl Image {
     ///
     /// A replica is preferred, because it may have most of the log. The partitions of a topic take turns among a few
     /// other brokers, which depend on the previous leader and share its load.
-    pub fn choose_successor(&self, key: &TopicIdPartition) -> Option<BrokerId> {
+    ///
+    /// `bucket_zone` returns the zone of the bucket to which the brokers of a rack write. If all replicas are in that
+    /// zone too, its loss would take both copies of the successor's records once the partition has returned.
+    pub fn choose_successor<'a>(
+        &self,
+        key: &TopicIdPartition,
+        bucket_zone: impl Fn(&str) -> Option<&'a str>,
+    ) -> Option<BrokerId> {
         let topic = self.topic(&key.topic_id)?;
         let partition = self.partition(key)?;
         let is_candidate =
@@ -66,7 +74,10 @@ impl Image {
         let ranking = LeaderRanking::new(self, &topic.configs);
         let rank = |broker: &BrokerId| {
             let handicap = self.handicap(*broker, partition.wal_ack, topic.is_tiered());
-            (handicap, !partition.replicas.contains(broker), ranking.rank(*broker))
+            let shares_zone = zone_of(self, *broker).and_then(&bucket_zone).is_some_and(|zone| {
+                partition.target_replicas().iter().all(|replica| zone_of(self, *replica) == Some(zone))
+            });
+            (handicap, !partition.replicas.contains(broker), shares_zone, ranking.rank(*broker))
         };
         let mut candidates: Vec<BrokerId> = self.brokers.iter().filter(is_candidate).map(|(id, _)| *id).collect();
         let best = candidates.iter().map(rank).min()?;

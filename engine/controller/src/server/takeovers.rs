@@ -79,7 +79,7 @@ impl TakeoverPlanner {
         for (key, partition) in image.partitions().filter(|(_, partition)| partition.wal_ack == WalAck::Object) {
             let partition_epoch = partition.partition_epoch;
             if partition.leader.is_none() {
-                let successor = image.choose_successor(&key);
+                let successor = image.choose_successor(&key, |_| None);
                 takeovers.extend(successor.map(|broker| Takeover {
                     key,
                     partition_epoch,

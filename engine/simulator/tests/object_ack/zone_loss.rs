@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use sakia_io::sim::{Crash, Random};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::headers;
+use sakia_protocol::list_offsets::LATEST;
 use sakia_store::simulated::Availability;
 
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
+use crate::faults::config_changes::ConfigChange;
 use crate::faults::zone_loss::{FAILBACK_BOUND, zone_loss_under_load};
 use crate::harness::SECOND;
-use crate::harness::client::KafkaClient;
+use crate::harness::client::{FetchParams, KafkaClient};
 use crate::harness::cluster::{Cluster, ClusterSpec, THREE_BUCKETS, TWO_BUCKETS, is_bookkeeping, key_space};
 use crate::tests::object_ack::missing_objects::elect_unclean;
 use crate::tests::seeds::sample_cases;
@@ -33,15 +36,19 @@ struct Fixture {
 
 impl Fixture {
     fn start(replicas: i32, configs: &[(&'static str, &str)]) -> Self {
+        let assignment = (0..3).map(|first| (first..first + replicas).map(|zone| zone % 3 + 1).collect()).collect();
+        Self::with_assignment(assignment, configs)
+    }
+
+    fn with_assignment(assignment: Vec<Vec<i32>>, configs: &[(&'static str, &str)]) -> Self {
+        let partitions: Vec<_> = (0..).take(assignment.len()).map(|index| ("ledger".to_owned(), index)).collect();
         let defaults = [("remote.wal.storage.url", THREE_BUCKETS), ("leader.imbalance.check.interval.seconds", "1")];
         let configs = defaults.iter().chain(configs).map(|(name, value)| (*name, (*value).to_owned())).collect();
         let cluster = Cluster::started(1, &ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() });
-        let assignment = (0..3).map(|first| (first..first + replicas).map(|zone| zone % 3 + 1).collect()).collect();
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let creating =
             async move { kafka.create_assigned_topic("ledger", assignment, &[("remote.wal.ack", "object")]).await };
         cluster.run_client(60 * SECOND, creating).expect("topic creation timed out");
-        let partitions: Vec<_> = (0..3).map(|index| ("ledger".to_owned(), index)).collect();
         checks::wait_full_isr(&cluster, &partitions);
         Self { cluster, history: History::new(), partitions }
     }
@@ -101,6 +108,48 @@ impl Fixture {
         writers.collect()
     }
 
+    /// Writes while a broker restarts and a stand-in leads its partition.
+    fn restart_under_load(&mut self, number: usize) {
+        self.cluster.stop_broker(number);
+        let mut hosts = self.cluster.hosts();
+        hosts.remove(number);
+        self.assert_writable(&format!("without{number}-"), &hosts, FAILOVER_BOUND);
+        self.cluster.start_broker(number);
+        self.cluster.world.run_for(3 * SECOND);
+        assert_eq!(self.leaders(&hosts)[..3], [0, 1, 2]);
+        self.assert_writable(&format!("after{number}-"), &hosts, FAILOVER_BOUND);
+    }
+
+    /// Takes the broker and the bucket of az1 away, once the broker has written a checkpoint.
+    fn lose_first_zone(&mut self) {
+        self.cluster.world.run_for(12 * SECOND);
+        self.cluster.crash_broker(0, Crash::PowerLoss);
+        self.set_bucket(0, Availability::Down);
+        self.cluster.world.run_for(2 * FAILOVER_BOUND);
+    }
+
+    /// Reads a partition from the start without az1. Returns the offset that it has reached, and the error there.
+    fn read_without_first_zone(&self, partition: i32) -> (i64, ErrorCode) {
+        let kafka = KafkaClient::new("reader", &self.cluster.hosts()[1..]);
+        let reading = async move {
+            kafka.refresh(&["ledger"]).await.expect("the broker responds");
+            let (id, view) = kafka.cached_partition(&("ledger".to_owned(), partition)).expect("the topic exists");
+            let leader = view.leader.expect("a stand-in leads");
+            let mut offset = 0;
+            loop {
+                let leader_epoch = view.leader_epoch;
+                let read = FetchParams { id, partition, offset, leader_epoch, bytes_max: 1 << 20, rack: "" };
+                let entry = kafka.fetch(leader, read).await.expect("the broker responds");
+                if entry.error_code != 0 || offset == entry.high_watermark {
+                    return (offset, ErrorCode::from_wire(entry.error_code));
+                }
+                let records = entry.records.unwrap_or_default();
+                offset = headers(&records).last().map_or(offset, |batch| batch.header.next_offset().get());
+            }
+        };
+        self.cluster.run_client(5 * SECOND, reading).expect("the consumer gets neither records nor an error")
+    }
+
     fn finish(mut self) {
         checks::finish(&mut self.cluster, &self.history, &[]);
     }
@@ -143,6 +192,34 @@ fn sole_replica_moves_to_its_own_zone_as_a_last_resort_and_reports_it() {
     test.cluster.world.run_for(SECOND);
     let single_zone: Vec<u64> = test.cluster.brokers.iter().map(|node| node.metric(SINGLE_ZONE, "")).collect();
     assert_eq!(single_zone, [0, 0, 1]);
+    test.finish();
+}
+
+#[test]
+fn sole_replicas_survive_the_loss_of_a_zone_after_a_rolling_restart() {
+    let assignment = vec![vec![1], vec![2], vec![3], vec![1]];
+    let mut test = Fixture::with_assignment(assignment, &[]);
+    test.assert_writable("before", &test.cluster.hosts(), FAILOVER_BOUND);
+    (0..3).for_each(|number| test.restart_under_load(number));
+    let ends = checks::list_offsets(&test.cluster, &test.partitions, LATEST);
+    test.lose_first_zone();
+    for ((_, partition), end) in ends {
+        assert_eq!(test.read_without_first_zone(partition), (end, ErrorCode::None), "partition {partition}");
+    }
+    test.finish();
+}
+
+/// The broker in az2 is in maintenance mode, so the stand-in is the one that writes to the bucket of az1.
+#[test]
+fn consumer_reads_up_to_the_records_in_a_lost_bucket_and_then_gets_an_error() {
+    let mut test = Fixture::start(1, &[]);
+    test.assert_writable("before", &test.cluster.hosts(), FAILOVER_BOUND);
+    let code = test.cluster.with_client("admin", async |kafka| ConfigChange::maintenance(2, true).send(&kafka).await);
+    assert_eq!(code.ok(), Some(ErrorCode::None));
+    let end = checks::list_offsets(&test.cluster, &test.partitions, LATEST)[&test.partitions[0]];
+    test.restart_under_load(0);
+    test.lose_first_zone();
+    assert_eq!(test.read_without_first_zone(0), (end, ErrorCode::KafkaStorageError));
     test.finish();
 }
 

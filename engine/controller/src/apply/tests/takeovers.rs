@@ -38,7 +38,7 @@ fn stand_in_needs_a_fenced_leader_and_suitable_stores() {
     cluster.fence(1);
     assert_eq!(cluster.take_over(2, false), Some(CommandError::IneligibleReplica { broker: id(2) }));
     assert_eq!(cluster.take_over(3, true), Some(CommandError::ElectionNotNeeded));
-    assert_eq!(cluster.image.choose_successor(&key(0)), Some(id(3)));
+    assert_eq!(cluster.image.choose_successor(&key(0), |_| None), Some(id(3)));
     assert_eq!(cluster.take_over(3, false), None);
     assert_eq!((cluster.partition().stand_in(), cluster.isr()), (Some(id(3)), vec![3]));
     assert!(cluster.partition().target_replicas() == [id(1)] && !cluster.partition().is_under_replicated());

@@ -91,11 +91,12 @@ impl TransferScheduler {
                 ))
             };
             state.transfer_for_shutdown(rank, now);
-            let allows_stand_ins = replica.context.config.wal.move_after.is_some();
+            let wal = &replica.context.config.wal;
+            let allows_stand_ins = wal.move_after.is_some();
             if allows_stand_ins
                 && !state.is_draining()
                 && !state.ack_rule().waits_for_replicas()
-                && let Some(successor) = image.choose_successor(&replica.key)
+                && let Some(successor) = image.choose_successor(&replica.key, |rack| wal.sequenced_bucket_zone(rack))
             {
                 start_takeover(successor, state, replica, now);
             }

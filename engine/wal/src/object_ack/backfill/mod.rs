@@ -60,7 +60,7 @@ pub(crate) struct BackfillState {
     pub(crate) is_running: Cell<bool>,
     /// Whether a task is reading records for consumers.
     is_reading: Cell<bool>,
-    /// Whether that task has failed, and only delays the next attempt.
+    /// Whether the last such read has failed. Consumers get an error until one succeeds.
     pub(crate) has_read_failed: Cell<bool>,
     markers: RefCell<KnownMarkers>,
 }

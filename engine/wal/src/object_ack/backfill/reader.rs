@@ -14,19 +14,22 @@ use bytes::Bytes;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{TaskPriority, sleep, spawn, timeout};
 use sakia_log::{AtLeastOne, ReadBounds, TimestampQuery};
+use sakia_metadata::image::{PartitionImage, WalEpoch};
+use sakia_metadata::impairment::Impairments;
+use sakia_metadata::store_claim::StoreId;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::limits::SEARCH_SLICES_MAX;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replica::partition::Partition;
-use sakia_replica::partition::messages::{ConsumerReadResult, ReadStatus};
+use sakia_replica::partition::messages::{ConsumerReadResult, FetchPartitionData, ReadStatus};
 use sakia_replica::partition::remote_reader::{RemoteOffsetQuery, RemoteOffsetResult};
 use sakia_tiered::batches::{BatchSelection, select_batches};
 use tracing::debug;
 use usize_cast::IntoUsize;
 
-use super::{batches_within, wal_epochs_below};
+use super::{batches_within, newest_below, wal_epochs_below};
 use crate::messages::{CombinerMessage, MissingDataPolicy, ReadPurpose, ReplayRange, ReplayRequest};
 use crate::service::RemoteWal;
 use crate::slice_reader::WalRecoveryError;
@@ -160,9 +163,23 @@ pub(crate) fn read(
         return ConsumerReadResult::new(data, ReadStatus::FromOlderSegment);
     }
     if status_if_empty == ReadStatus::RemotePending {
+        // A read would be retried for a long time, and hold up the consumers whose records are in other buckets.
+        if is_bucket_unavailable(wal, partition, bounds.from) {
+            return FetchPartitionData::error(request_index, ErrorCode::KafkaStorageError).into();
+        }
         spawn_read(wal, partition, async move |wal, partition| load(wal, partition, bounds.from).await.map(drop));
     }
     ConsumerReadResult::new(data, status_if_empty)
+}
+
+/// Returns whether this broker has reported a failure of the bucket that holds the record at `offset`.
+fn is_bucket_unavailable(wal: &RemoteWal, partition: &Partition, offset: Offset) -> bool {
+    wal.replicas.with_image(|image| {
+        let impairments = image.impairments_of(wal.replicas.config.node_id);
+        let found =
+            image.partition(&partition.key()).and_then(|record| newest_below(&record.wal_epochs, offset.next()));
+        found.is_some_and(|(epoch, _)| impairments.intersects(Impairments::of_store(StoreId::Wal(epoch.bucket))))
+    })
 }
 
 /// Runs `read` in a task and wakes the partition's fetches afterwards. Does nothing if another read is in progress.
@@ -178,12 +195,12 @@ pub(super) fn spawn_read(
     let wal = wal.clone();
     let partition = partition.clone();
     spawn(TaskPriority::Foreground, async move {
-        if let Err(error) = read(&wal, &partition).await {
+        let result = read(&wal, &partition).await;
+        state.backfill.has_read_failed.set(result.is_err());
+        if let Err(error) = result {
             debug!(topic = partition.topic(), %error, "failed to read records from the WAL for a consumer");
-            state.backfill.has_read_failed.set(true);
             partition.replica().wake_fetches();
             sleep(RETRY_DELAY).await;
-            state.backfill.has_read_failed.set(false);
         }
         state.backfill.is_reading.set(false);
         partition.replica().wake_fetches();
@@ -236,6 +253,9 @@ async fn locate(
     let records = usize::try_from(offsets.end.get() - offsets.start.get()).unwrap_or(0);
     let slices_max = records.clamp(1, SEARCH_SLICES_MAX);
     let _permit = wal.backfill_cache.scan_permits.acquire(slices_max, slices_max).await;
+    let end_in = |record: &PartitionImage| end_in_same_bucket(&record.wal_epochs, offsets.clone());
+    let end = wal.replicas.with_image(|image| image.partition(&partition.key()).map_or(offsets.end, end_in));
+    let offsets = offsets.start..end;
     let items = scan(wal, partition, offsets.clone()).await?;
     let found =
         items.first().zip(items.last()).map(|(first, last)| first.header.base..last.header.next.min(offsets.end));
@@ -270,6 +290,13 @@ async fn scan(
         })
     };
     Ok(wal.slice_reader.request(request).await?.map_err(WalRecoveryError::Scan)?.slices)
+}
+
+/// Returns the offset up to which `offsets` are in the bucket of the first one. Another bucket may be unavailable.
+fn end_in_same_bucket(wal_epochs: &[WalEpoch], offsets: Range<Offset>) -> Offset {
+    let bucket = newest_below(wal_epochs, offsets.start.next()).map(|(epoch, _)| epoch.bucket);
+    let next = wal_epochs.iter().find(|epoch| epoch.start > offsets.start && Some(epoch.bucket) != bucket);
+    next.map_or(offsets.end, |epoch| epoch.start.min(offsets.end))
 }
 
 /// Counts the leading slices that fit into `bytes_max`. The first slice always counts.
