@@ -32,8 +32,8 @@ pub(super) struct Session {
     /// `None` after a failure, until the next attempt connects again.
     client: Option<Client>,
     bootstrap_servers: Vec<BrokerAddress>,
-    /// The brokers to turn to if no bootstrap server responds.
-    brokers: Vec<BrokerAddress>,
+    /// The bootstrap servers and the live brokers, in the order in which they are tried.
+    addresses: Vec<BrokerAddress>,
     connector: Connector,
 }
 
@@ -48,28 +48,39 @@ impl Session {
         Ok(Self {
             client: None,
             bootstrap_servers: bootstrap.addresses.clone(),
-            brokers: Vec::new(),
+            addresses: bootstrap.addresses.clone(),
             connector: bootstrap.connector.clone(),
         })
     }
 
     pub(super) fn set_brokers(&mut self, brokers: Vec<BrokerAddress>) {
-        self.brokers = brokers;
+        self.addresses.retain(|address| brokers.contains(address) || self.bootstrap_servers.contains(address));
+        for address in brokers {
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
+            }
+        }
     }
 
     /// Runs an idempotent operation, and repeats it after transient failures for up to [`RETRY_TIMEOUT`].
+    ///
+    /// A broker may accept connections although it has lost the cluster, so one that has failed is tried last.
     pub(super) fn run<T>(
         &mut self,
         mut operation: impl FnMut(&mut Client) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let connect = || self.connector.connect_any(&[&self.bootstrap_servers[..], &self.brokers].concat());
-            let result = self.client.take().map_or_else(connect, Ok).and_then(|mut client| {
-                let value = operation(&mut client)?;
-                self.client = Some(client);
-                Ok(value)
-            });
+            let result = self.client.take().map_or_else(|| self.connector.connect_any(&self.addresses), Ok).and_then(
+                |mut client| {
+                    let result = operation(&mut client);
+                    match &result {
+                        Ok(_) => self.client = Some(client),
+                        Err(_) => self.addresses.sort_by_key(|address| address == client.address()),
+                    }
+                    result
+                },
+            );
             match result {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => thread::sleep(RETRY_DELAY),
                 result => return result,

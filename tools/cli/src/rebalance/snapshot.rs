@@ -44,7 +44,6 @@ pub(super) struct Snapshot {
 #[derive(Default)]
 struct BrokerReports {
     brokers: BTreeMap<i32, (Option<String>, BrokerState)>,
-    addresses: Vec<BrokerAddress>,
     log_dirs: BTreeMap<i32, Vec<DescribeLogDirsResult>>,
     /// The size of the largest replica of each partition.
     sizes: BTreeMap<TopicPartition, u64>,
@@ -64,6 +63,10 @@ impl Snapshot {
         leaving: Option<i32>,
         on_error: impl Fn(i32, ClientError) -> Result<BrokerState, ClientError>,
     ) -> Result<Self, ClientError> {
+        // Any broker can list the others, which the session needs if that one cannot reach the controller.
+        let brokers =
+            session.run(|client| client.metadata(Some(&[]))?.brokers.iter().map(BrokerAddress::of).collect())?;
+        session.set_brokers(brokers);
         let (snapshot, reports) = session.run(|client| {
             let reports = read_brokers(client, &on_error)?;
             let ongoing = client.list_partition_reassignments()?;
@@ -76,7 +79,6 @@ impl Snapshot {
             let configs = client.configs_of_topics(&names, Some(&keys))?;
             Ok((Self::new(&reports, &topics, &configs, ongoing, leaving), reports))
         })?;
-        session.set_brokers(reports.addresses);
         Ok(Self { log_dirs: reports.log_dirs, ..snapshot })
     }
 
@@ -173,14 +175,16 @@ impl Snapshot {
         (partition.topic.clone(), partition.index)
     }
 
-    /// Returns whether the brokers have the same states, and the partitions the same replicas and reassignments.
+    /// Returns whether the brokers have the same states, and the partitions the same replicas and reassignments. Topics
+    /// that were created or deleted in between do not count, because that may never stop.
     pub(super) fn has_same_assignment(&self, other: &Self) -> bool {
+        let others: BTreeMap<_, _> =
+            other.cluster.partitions.iter().map(|it| ((&it.topic, it.index), &it.replicas)).collect();
         let is_same =
-            |(one, other): (&Partition, &Partition)| one.index == other.index && one.replicas == other.replicas;
+            |it: &Partition| others.get(&(&it.topic, it.index)).is_none_or(|replicas| **replicas == it.replicas);
         self.states == other.states
-            && self.ongoing == other.ongoing
-            && self.cluster.partitions.len() == other.cluster.partitions.len()
-            && self.cluster.partitions.iter().zip(&other.cluster.partitions).all(is_same)
+            && self.ongoing.values().eq(other.ongoing.values())
+            && self.cluster.partitions.iter().all(is_same)
     }
 
     /// Returns the replicas that the partition at this position has now.
@@ -212,7 +216,6 @@ fn read_brokers(
                 let largest = reports.sizes.entry(partition).or_default();
                 *largest = size.max(*largest);
             }
-            reports.addresses.push(address);
             reports.log_dirs.insert(broker.broker_id, status.log_dirs);
         }
         reports.brokers.insert(broker.broker_id, (broker.rack, state));
@@ -271,6 +274,17 @@ pub(super) mod tests {
         let snapshot = snapshot(1, "replica", Some(2), Some(9));
         assert_eq!(snapshot.cluster.partitions[0].replicas, [2, 1]);
         assert_eq!(snapshot.partitions_on(9).len(), 1);
+    }
+
+    #[test]
+    fn new_topic_does_not_change_the_assignment_but_a_new_replica_does() {
+        let before = snapshot(1, "replica", Some(2), None);
+        let mut after = snapshot(1, "replica", Some(2), None);
+        after.cluster.partitions.insert(0, Partition { topic: "new".to_owned(), ..Partition::default() });
+        after.ongoing = after.ongoing.into_values().map(|ongoing| (1, ongoing)).collect();
+        assert!(before.has_same_assignment(&after) && after.has_same_assignment(&before));
+        after.cluster.partitions[1].replicas.push(3);
+        assert!(!before.has_same_assignment(&after));
     }
 
     #[test]

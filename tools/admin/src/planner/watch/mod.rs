@@ -35,6 +35,9 @@ const FILL_BACKOFF: Duration = Duration::from_mins(10);
 /// The position of a partition, and the ID of a broker.
 pub type Replica = (usize, i32);
 
+/// The topic and the index of a partition. Unlike its position, they stay valid when other topics come and go.
+type PartitionName = (String, i32);
+
 /// A cluster at one time. Partitions are identified by their positions in `cluster`.
 #[derive(Clone, Default)]
 pub struct Observation {
@@ -76,6 +79,11 @@ impl Observation {
             self.changing_log_dir.contains(&(*at, dir.broker)) || (is_reassigned && self.reassigning.contains_key(at))
         };
         dir.replicas.iter().filter(|(at, _)| is_leaving(at)).map(|(_, bytes)| bytes).sum()
+    }
+
+    fn name(&self, partition: usize) -> PartitionName {
+        let partition = &self.cluster.partitions[partition];
+        (partition.topic.clone(), partition.index)
     }
 
     fn is_unavailable(&self, partition: usize, broker: i32) -> bool {
@@ -138,8 +146,10 @@ pub struct Watcher {
     dead_after: Duration,
     step_bytes: u64,
     down_since: BTreeMap<i32, Duration>,
-    offline_since: BTreeMap<Replica, Duration>,
-    moving_since: BTreeMap<usize, Duration>,
+    offline_since: BTreeMap<(PartitionName, i32), Duration>,
+    moving_since: BTreeMap<PartitionName, Duration>,
+    /// The brokers that were missing in the previous observation, if it showed an outage.
+    outage: BTreeSet<i32>,
     /// The brokers for which the latest full plan had no move, and when it was computed.
     unfillable: Option<(Vec<usize>, Duration)>,
 }
@@ -153,6 +163,7 @@ impl Watcher {
             down_since: BTreeMap::new(),
             offline_since: BTreeMap::new(),
             moving_since: BTreeMap::new(),
+            outage: BTreeSet::new(),
             unfillable: None,
         }
     }
@@ -170,19 +181,24 @@ impl Watcher {
         for partition in &observed.cluster.partitions {
             missing.extend(partition.replicas.iter().filter(|id| observed.down.contains(id)));
         }
-        if let Some(outage) = find_outage(observed, &missing) {
-            // The brokers of a zone return one by one, and each gets the full time for it.
+        // The brokers of a zone return one by one, and each gets the full time for it.
+        if !std::mem::take(&mut self.outage).is_subset(&observed.down) {
             self.restart_timers();
+        }
+        let down = missing.difference(&observed.in_maintenance).map(|&id| (id, id));
+        let dead = update_timers(&mut self.down_since, down, now, self.dead_after);
+        let offline = observed.offline.iter().filter(|(_, id)| !observed.in_maintenance.contains(id));
+        let offline = offline.map(|&(at, id)| ((observed.name(at), id), (at, id)));
+        let mut lost = update_timers(&mut self.offline_since, offline, now, self.dead_after);
+        if let Some(outage) = find_outage(observed, &missing) {
+            self.outage = missing;
             return Decision::wait(outage);
         }
-        let down = missing.difference(&observed.in_maintenance).copied();
-        let dead = update_timers(&mut self.down_since, down, now, self.dead_after);
-        let offline = observed.offline.iter().copied().filter(|(_, id)| !observed.in_maintenance.contains(id));
-        let mut lost = update_timers(&mut self.offline_since, offline, now, self.dead_after);
         for (at, partition) in observed.cluster.partitions.iter().enumerate() {
             lost.extend(partition.replicas.iter().filter(|id| dead.contains(id)).map(|&id| (at, id)));
         }
-        let slow = update_timers(&mut self.moving_since, moves_in_progress(observed), now, SLOW_MOVE);
+        let moving = moves_in_progress(observed).map(|at| (observed.name(at), at));
+        let slow = update_timers(&mut self.moving_since, moving, now, SLOW_MOVE);
         if slow.len() < self.moving_since.len() {
             return Decision::wait("replicas are moving");
         }
@@ -247,15 +263,24 @@ impl Watcher {
     }
 }
 
-/// Makes `since` hold the time at which each of `current` first appeared. Returns those that have lasted for `limit`.
-fn update_timers<T: Copy + Ord>(
-    since: &mut BTreeMap<T, Duration>,
-    current: impl Iterator<Item = T>,
+/// Makes `since` hold the time at which each key of `current` first appeared. Returns the values of those that have
+/// lasted for `limit`.
+fn update_timers<K: Ord, V: Ord>(
+    since: &mut BTreeMap<K, Duration>,
+    current: impl Iterator<Item = (K, V)>,
     now: Duration,
     limit: Duration,
-) -> BTreeSet<T> {
-    *since = current.map(|key| (key, since.get(&key).copied().unwrap_or(now))).collect();
-    since.iter().filter(|(_, start)| now >= **start + limit).map(|(key, _)| *key).collect()
+) -> BTreeSet<V> {
+    let previous = std::mem::take(since);
+    let mut expired = BTreeSet::new();
+    for (key, value) in current {
+        let start = previous.get(&key).copied().unwrap_or(now);
+        since.insert(key, start);
+        if now >= start + limit {
+            expired.insert(value);
+        }
+    }
+    expired
 }
 
 /// Returns the partitions that are being copied. A move that waits for an unavailable replica may never end.

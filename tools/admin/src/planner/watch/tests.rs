@@ -291,6 +291,33 @@ fn only_broker_of_a_zone_is_restored_to_a_spare_zone_or_to_a_new_broker() {
 }
 
 #[test]
+fn replacement_of_a_zones_only_broker_does_not_restart_its_timer() {
+    for has_waited in [true, false] {
+        let mut model = Model::new("abc", 12);
+        model.stop(0);
+        assert!(model.decide().reason.contains("in zone a are down"));
+        model.now += if has_waited { DEAD_AFTER } else { INTERVAL };
+        model.add_broker('a');
+        assert_eq!(model.decide().reason.starts_with("restoring"), has_waited);
+    }
+}
+
+#[test]
+fn timers_outlast_changes_of_other_topics() {
+    let mut model = Model::new("abcabc", 12);
+    let failed = model.fail_replicas(0, 1)[0];
+    let other = Partition { topic: "churn".to_owned(), ..model.observed.cluster.partitions[failed].clone() };
+    let is_restored = (1..=32).any(|created| {
+        model.observed.cluster.partitions.insert(0, Partition { index: created, bytes: 0, ..other.clone() });
+        model.observed.rates = None;
+        model.observed.offline = [(failed + at(created), 0)].into();
+        model.observed.reassigning = [((failed + 1) % 12 + at(created), Vec::new())].into();
+        model.decide().reason.starts_with("restoring")
+    });
+    assert!(is_restored);
+}
+
+#[test]
 fn broker_in_maintenance_is_left_alone_while_it_runs_and_after_it_stops() {
     let mut model = Model::new("abcabc", 120);
     model.enter_maintenance(0);

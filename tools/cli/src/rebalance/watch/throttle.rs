@@ -1,7 +1,7 @@
 //! Sets and removes the throttles of the watch loop, and leaves all others as they are.
 //!
 //! The loop keeps no state, so its throttles carry marks by which any later process recognizes them. In a topic's
-//! lists, the broker ID has a leading zero, as in `3:012`. A rate ends in the digits [`MARK_DIGITS`].
+//! lists, the broker ID has a leading zero, as in `3:012`. So has a rate, which also ends in [`MARK_DIGITS`].
 //!
 //! The rates are set as the cluster's defaults. That covers brokers that are down, and a broker's own rate prevails.
 
@@ -118,9 +118,9 @@ pub(super) fn set_rate(session: &mut Session, rate: Option<u64>, may_add: bool) 
     let current = session.run(|client| client.default_broker_configs(&RATES))?;
     let mut changes = Vec::new();
     for key in RATES {
-        let current = current.get(key).and_then(|value| value.parse().ok());
+        let current = current.get(key).map(String::as_str);
         if (may_add || current.is_some()) && needs_change(current, rate) {
-            changes.push((key, rate.map(|rate| mark(rate).to_string())));
+            changes.push((key, rate.map(|rate| format!("0{}", mark(rate)))));
         }
     }
     if changes.is_empty() { Ok(()) } else { session.alter_broker_defaults(&changes) }
@@ -132,12 +132,10 @@ fn mark(rate: u64) -> u64 {
 }
 
 /// Each change is a record in the metadata log, so a rate that is nearly right stays.
-fn needs_change(current: Option<u64>, wanted: Option<u64>) -> bool {
-    match current {
-        Some(current) if current != mark(current) => false,
-        Some(current) => wanted.is_none_or(|wanted| mark(wanted).abs_diff(current) > current / 20),
-        None => wanted.is_some(),
-    }
+fn needs_change(current: Option<&str>, wanted: Option<u64>) -> bool {
+    let Some(current) = current else { return wanted.is_some() };
+    let own = current.strip_prefix('0').and_then(|rate| rate.parse().ok()).filter(|rate| *rate == mark(*rate));
+    own.is_some_and(|own| wanted.is_none_or(|wanted| mark(wanted).abs_diff(own) > own / 20))
 }
 
 #[cfg(test)]
@@ -164,8 +162,10 @@ mod tests {
 
     #[test]
     fn rate_of_an_operator_is_neither_changed_nor_removed() {
-        assert!(!needs_change(Some(1_000_000), None) && !needs_change(Some(1_000_000), Some(5)));
-        let own = Some(mark(1_000_000));
+        for rate in ["1000000", "1000417", "417", "01000000", "0"] {
+            assert!(!needs_change(Some(rate), None) && !needs_change(Some(rate), Some(5_000)), "{rate}");
+        }
+        let own = Some("01000417");
         assert!(needs_change(own, None) && needs_change(own, Some(2_000_000)) && !needs_change(own, Some(1_010_000)));
         assert!(needs_change(None, Some(1)) && !needs_change(None, None));
     }
