@@ -1,4 +1,4 @@
-//! Hangs a leader's disk or cuts it off from its followers, and checks that writes resume meanwhile.
+//! Hangs a leader's disk or cuts it off from other nodes, and checks that writes resume meanwhile.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub enum LastingFault {
     Disk(DiskHang),
     /// The broker reaches the controllers, the clients and the buckets, but no other broker.
     CutOff,
+    /// The broker reaches the clients and the buckets, but no other node.
+    LostCluster,
 }
 
 impl LastingFault {
@@ -38,6 +40,12 @@ impl LastingFault {
             Self::CutOff => {
                 for other in cluster.brokers.iter().filter(|other| other.id != victim.id) {
                     cluster.world.network().partition(&victim.machine, &other.machine);
+                }
+            }
+            Self::LostCluster => {
+                Self::CutOff.inject(cluster, number);
+                for controller in &cluster.controllers {
+                    cluster.world.network().partition(&victim.machine, &controller.machine);
                 }
             }
         }
@@ -65,7 +73,10 @@ impl Scenario {
             self.spec.configs.push(("replica.lag.time.max.ms", "30000".to_owned()));
         }
         let last = self.steps.iter().map(|(at, _)| *at).max().unwrap_or_default();
-        self.steps.push((last, Step::InjectLasting(random.index(3), fault)));
+        let index = random.index(3);
+        let loses_cluster = matches!(fault, LastingFault::CutOff) && random.ratio(1, 2);
+        self.steps
+            .push((last, Step::InjectLasting(index, if loses_cluster { LastingFault::LostCluster } else { fault })));
         self
     }
 }
@@ -84,9 +95,17 @@ impl Simulation {
         if scenario.topics.iter().any(|topic| topic.name == TOPIC && topic.configs.contains(&object_ack)) {
             // The new leaders recover with one request to the store after another, and each write then waits for PUTs.
             limit += 10 * scenario.spec.wal_store.put.base;
+        } else if matches!(fault, LastingFault::LostCluster) {
+            assert_clients_are_sent_elsewhere(&self.cluster, victim, &partitions[index]);
         }
         assert_writable_within(&self.cluster, &self.history, victim, "during", limit);
     }
+}
+
+/// Checks that a client which asks only the victim for metadata does not take it for the leader of `tp`.
+fn assert_clients_are_sent_elsewhere(cluster: &Cluster, victim: usize, tp: &TopicPartition) {
+    let leader = checks::leader_according_to(cluster, &cluster.hosts()[victim..=victim], tp);
+    assert_ne!(leader, victim, "a broker that has lost the cluster directs clients to itself");
 }
 
 pub fn partitions() -> Vec<TopicPartition> {

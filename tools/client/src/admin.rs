@@ -118,6 +118,18 @@ impl Client {
         Ok(response)
     }
 
+    /// Returns whether the broker knows no way to the controller. Its metadata may then be out of date.
+    ///
+    /// # Errors
+    /// Fails only if the connection does. A node that cannot tell counts as not cut off.
+    pub(crate) fn is_cut_off(&mut self) -> Result<bool, ClientError> {
+        match self.describe_cluster() {
+            Ok(cluster) => Ok(cluster.controller_id < 0),
+            Err(error) if error.is_connection_failure() => Err(error),
+            Err(_) => Ok(false),
+        }
+    }
+
     /// Removes the registration of a broker, without moving its replicas. It succeeds if there is none.
     ///
     /// # Errors

@@ -17,6 +17,9 @@ use crate::{Bootstrap, BrokerAddress, Client, ClientError, Connector, Isolation}
 /// How long a broker may take to learn of a new topic. A topic counts as missing only after this time.
 const TOPIC_PROPAGATION: Duration = Duration::from_secs(2);
 
+/// How often the broker that supplies the metadata is asked whether it has been cut off from the cluster.
+const CUT_OFF_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
@@ -81,6 +84,8 @@ pub struct ClusterClient {
     bootstrap: Bootstrap,
     /// The connection for requests that any broker handles, or the address at which it has failed.
     any_broker: Result<Client, BrokerAddress>,
+    /// When that broker was last checked for being cut off.
+    checked_at: Instant,
     routing: Routing,
     connections: BTreeMap<BrokerAddress, Client>,
     request_timeout: Duration,
@@ -96,6 +101,7 @@ impl ClusterClient {
     pub fn connect(bootstrap: &Bootstrap, retry_timeout: Duration) -> Result<Self, ClientError> {
         Ok(Self {
             any_broker: Ok(bootstrap.connect()?),
+            checked_at: Instant::now(),
             bootstrap: bootstrap.clone(),
             routing: Routing::default(),
             connections: BTreeMap::new(),
@@ -127,6 +133,14 @@ impl ClusterClient {
         &mut self,
         operation: impl FnOnce(&mut Client) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
+        if let Ok(client) = &mut self.any_broker
+            && self.checked_at.elapsed() >= CUT_OFF_CHECK_INTERVAL
+        {
+            self.checked_at = Instant::now();
+            if client.is_cut_off().unwrap_or(true) {
+                self.any_broker = Err(client.address().clone());
+            }
+        }
         let client = match &mut self.any_broker {
             Ok(client) => client,
             Err(failed) => {
@@ -134,6 +148,7 @@ impl ClusterClient {
                 let mut addresses = Vec::from_iter(known);
                 addresses.sort_by_key(|address| *address == *failed);
                 self.any_broker = Ok(self.bootstrap.connector.connect_any(&addresses)?);
+                self.checked_at = Instant::now();
                 return self.on_any_broker(operation);
             }
         };

@@ -108,18 +108,24 @@ impl Connector {
         Ok(client)
     }
 
-    /// Connects to the first of `addresses` that responds.
+    /// Connects to the first of `addresses` that responds. A broker that has lost its cluster is the last choice.
     ///
     /// # Errors
     /// If none does, the error is the first failure of TLS or SASL, which the brokers usually have in common. Otherwise
     /// it lists the failure of each.
     pub fn connect_any(&self, addresses: &[BrokerAddress]) -> Result<Client, ClientError> {
         let mut errors = Vec::new();
+        let mut cut_off = None;
         for address in addresses {
-            match self.connect(address) {
-                Ok(client) => return Ok(client),
+            let has_choice = addresses.len() > 1;
+            match self.connect(address).and_then(|mut client| Ok((has_choice && client.is_cut_off()?, client))) {
+                Ok((false, client)) => return Ok(client),
+                Ok((true, client)) => cut_off = cut_off.or(Some(client)),
                 Err(error) => errors.push(error),
             }
+        }
+        if let Some(client) = cut_off {
+            return Ok(client);
         }
         if let Some(position) = errors.iter().position(|error| matches!(error, ClientError::Security { .. })) {
             return Err(errors.swap_remove(position));

@@ -1,9 +1,12 @@
 //! Handles DescribeCluster, which returns the cluster id and the brokers.
+//!
+//! A broker that is cut off from the cluster names no controller, by which Sakia's tools know to use another broker.
 
 use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::BrokerState;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
@@ -37,7 +40,10 @@ pub(super) async fn handle(
     context.replicas.with_image(|image| DescribeClusterResponse {
         endpoint_type: ENDPOINT_BROKERS,
         cluster_id: image.cluster_id.clone(),
-        controller_id: metadata::advertised_controller_id(context, image, &request.listener.name),
+        controller_id: match context.replicas.metadata().cut_off() {
+            Some(_) => BrokerId::to_wire(None),
+            None => metadata::advertised_controller_id(context, image, &request.listener.name),
+        },
         brokers: image
             .brokers
             .iter()

@@ -88,6 +88,7 @@ fn find_coordinator(context: &ApiContext, key: String, topic: Option<Coordinator
     let Some((leader, _)) = context.replicas.metadata().leader_of(&partition) else {
         return unavailable(key, "Its partition has no leader.");
     };
+    let leader = context.replicas.metadata().presumed_leader(&partition).unwrap_or(leader);
     let Some((_, host, port, _)) = context.replicas.metadata().endpoints(vec![leader], listener).pop() else {
         return unavailable(key, &format!("Its broker does not advertise the listener {listener}."));
     };

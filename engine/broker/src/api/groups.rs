@@ -161,7 +161,9 @@ pub(super) async fn call_coordinator_at(
 }
 
 pub(super) fn is_leader(context: &ApiContext, key: TopicIdPartition) -> bool {
-    context.replicas.metadata().leader_of(&key).is_some_and(|(leader, _)| leader == context.config.node_id)
+    let metadata = context.replicas.metadata();
+    metadata.leader_of(&key).is_some_and(|(leader, _)| leader == context.config.node_id)
+        && metadata.presumed_leader(&key).is_none()
 }
 
 /// Delivers a request to the coordinator of a partition. The returned future yields `None` if its shard has stopped.

@@ -8,6 +8,8 @@
 //!
 //! In a topic that uses relays, a client whose zone is known sees an in-sync follower there as the leader, with the
 //! true leader epoch. Clients accept another leader in the same epoch, so relays can change at any time (R36).
+//!
+//! A broker that is cut off from the cluster names the brokers that it has lost, so that its clients move to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +33,7 @@ use sakia_protocol::messages::metadata::{
 use sakia_replica::cluster::messages::{ControlMessage, TopicRequester};
 use sakia_replica::pacing::pace;
 use sakia_replica::partition::has_read_replicas;
+use sakia_replica::shard::CutOff;
 
 use super::authorization::supported_operations;
 use super::client_zone::ConnectionZone;
@@ -79,6 +82,7 @@ pub(super) async fn handle(
         context,
         request,
         image: &image,
+        cut_off: context.replicas.metadata().cut_off(),
         relay_zone: context.zones.relay_zone(zone, request),
         read_replicas: reachable.map(BrokerId::get).collect(),
         operations: supported_operations(body.include_topic_authorized_operations, ResourceType::Topic),
@@ -203,6 +207,7 @@ struct TopicDescriber<'a> {
     context: &'a ApiContext,
     request: &'a Request,
     image: &'a Image,
+    cut_off: Option<Arc<CutOff>>,
     /// `None` if the client sees the true leaders.
     relay_zone: Option<Arc<str>>,
     /// The read replicas that the client can reach.
@@ -262,11 +267,12 @@ impl TopicDescriber<'_> {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for (partition, index) in topic.partitions.iter().zip(0..) {
             let mut entry = describe_partition(self.request, self.image, partition, index);
+            let presumed_leader = self.cut_off.as_ref().and_then(|cut_off| cut_off.presumed_leader(partition));
             if entry.leader_id >= 0
-                && let Some(relay) = relay_zone.and_then(|zone| relay_in_zone(self.image, partition, zone))
-                && has_listener(self.image, relay, &self.request.listener.name)
+                && let Some(route) = presumed_leader.or_else(|| relay_in_zone(self.image, partition, relay_zone?))
+                && has_listener(self.image, route, &self.request.listener.name)
             {
-                entry.leader_id = relay.get();
+                entry.leader_id = route.get();
             }
             entry.replica_nodes.extend(read_replicas);
             if partition.leader.is_some() {
@@ -371,6 +377,7 @@ pub(super) fn advertised_controller_id(context: &ApiContext, image: &Image, list
     let live = |id: &BrokerId| {
         image.brokers.get(id).is_some_and(|b| b.state == BrokerState::Active && b.listener(listener).is_some())
     };
-    let chosen = if live(&node_id) { Some(node_id) } else { image.brokers.keys().copied().find(|id| live(id)) };
+    let lost = context.replicas.metadata().cut_off().and_then(|cut_off| cut_off.lost_brokers().find(live));
+    let chosen = lost.or_else(|| [node_id].into_iter().chain(image.brokers.keys().copied()).find(live));
     BrokerId::to_wire(chosen)
 }

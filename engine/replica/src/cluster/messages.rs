@@ -16,6 +16,7 @@ use sakia_replication::IsrProposal;
 
 use super::placement::messages::{MoveError, PlacementUpdate};
 use crate::placement::{Placement, ShardId};
+use crate::shard::CutOff;
 
 /// An update from the control thread to every shard.
 ///
@@ -33,8 +34,8 @@ pub enum ClusterUpdate {
     /// Accepts produce requests again after [`ClusterUpdate::PauseAndDrain`].
     Resume,
     /// Responds whether the shard's disk operations have made progress since the previous check. `unfenced_at` is when
-    /// the broker sent the last heartbeat that found it unfenced.
-    CheckProgress { unfenced_at: Option<Instant>, reply: OneshotSender<bool> },
+    /// the broker sent the last heartbeat that found it unfenced, and `cut_off` is set while it has lost the cluster.
+    CheckProgress { unfenced_at: Option<Instant>, cut_off: Option<Arc<CutOff>>, reply: OneshotSender<bool> },
     /// Places or moves partitions.
     Placement(PlacementUpdate),
 }

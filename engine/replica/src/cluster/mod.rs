@@ -10,6 +10,7 @@
 //! | `metadata_listener` | Fetches cluster metadata and publishes it to the shards and the combiner. |
 //! | `stores` | Checks the object stores, and reports what limits this broker as a leader. |
 //! | `stalls` | Notices shards and disks that make no progress. |
+//! | `cut_off` | Notices that the broker has lost the cluster, and not only the controllers. |
 //! | `strays` | Renames, and later deletes, partition directories that are no longer assigned to this broker. |
 //! | `alter_partition`, `object_ack` | Batch the requests of partition leaders. |
 //! | `forward`, `auto_create`, `producer_ids` | Serve the client requests that need the controller. |
@@ -24,6 +25,7 @@ mod alter_partition;
 mod auto_create;
 mod context;
 mod controller_client;
+mod cut_off;
 mod error;
 mod forward;
 mod lifecycle;
@@ -63,6 +65,7 @@ use alter_partition::AlterPartitionManager;
 use auto_create::AutoTopicCreator;
 use context::ClusterContext;
 use controller_client::ControllerClient;
+use cut_off::CutOffDetector;
 use lifecycle::{BrokerLifecycle, LifecycleParams};
 use messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
 use metadata_listener::MetadataListener;
@@ -161,6 +164,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
     let topic_creator = Rc::new(AutoTopicCreator::new(context.clone()));
     let wal_epochs = Rc::new(WalEpochManager::new(context.clone()));
     let alter_partition = Rc::new(AlterPartitionManager::new(context.clone()));
+    let cut_off = CutOffDetector::new(context.clone(), lifecycle.clone());
     let image = context.image.clone();
     let measure = move |limit: ClusterLimit| (limit.usage(&image.borrow()), limit.value(&image.borrow()));
     let tasks = [
@@ -175,7 +179,8 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         spawn(TaskPriority::Background, strays.run()),
         spawn(TaskPriority::Foreground, placement.clone().run_log_dir_mover()),
         spawn(TaskPriority::Foreground, params.store_monitor.run(context.clone(), lifecycle.clone())),
-        spawn(TaskPriority::Foreground, stalls::run(context.clone(), lifecycle.clone(), params.is_stalled)),
+        spawn(TaskPriority::Foreground, cut_off.clone().run()),
+        spawn(TaskPriority::Foreground, stalls::run(context.clone(), lifecycle.clone(), cut_off, params.is_stalled)),
         spawn(TaskPriority::Background, placement.clone().run_balancer()),
     ];
     let mut session = Box::pin(lifecycle.run());

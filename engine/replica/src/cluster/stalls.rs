@@ -12,6 +12,7 @@ use sakia_io::{Sender, TaskPriority, now, poll_disk_progress, sleep, spawn};
 use tracing::{error, info};
 
 use super::context::ClusterContext;
+use super::cut_off::CutOffDetector;
 use super::lifecycle::BrokerLifecycle;
 use super::messages::ClusterUpdate;
 
@@ -27,14 +28,19 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
 type StallTime = Rc<Cell<Duration>>;
 
 /// Reports stalls to `lifecycle` and in `is_stalled` until the task is dropped.
-pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>, is_stalled: Rc<Cell<bool>>) {
+pub(super) async fn run(
+    context: Rc<ClusterContext>,
+    lifecycle: Rc<BrokerLifecycle>,
+    cut_off: Rc<CutOffDetector>,
+    is_stalled: Rc<Cell<bool>>,
+) {
     // The control thread writes checkpoints, for which role changes wait.
     let control = StallTime::default();
     let mut threads = vec![("control".to_owned(), control.clone())];
     let mut watchers = Vec::new();
     for (number, shard) in context.shards.iter().enumerate() {
         let stall_time = StallTime::default();
-        let watcher = watch_shard(shard.clone(), lifecycle.clone(), stall_time.clone());
+        let watcher = watch_shard(shard.clone(), lifecycle.clone(), cut_off.clone(), stall_time.clone());
         watchers.push(spawn(TaskPriority::Foreground, watcher));
         threads.push((format!("shard-{number}"), stall_time));
     }
@@ -64,12 +70,18 @@ pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecyc
 }
 
 /// Resets `stall_time` whenever the shard reports progress.
-async fn watch_shard(shard: Sender<ClusterUpdate>, lifecycle: Rc<BrokerLifecycle>, stall_time: StallTime) {
+async fn watch_shard(
+    shard: Sender<ClusterUpdate>,
+    lifecycle: Rc<BrokerLifecycle>,
+    cut_off: Rc<CutOffDetector>,
+    stall_time: StallTime,
+) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let unfenced_at = lifecycle.unfenced_at();
+        let cut_off = cut_off.current();
         // A shard closes its mailbox only when the process is exiting.
-        if shard.request(|reply| ClusterUpdate::CheckProgress { unfenced_at, reply }).await != Some(false) {
+        if shard.request(|reply| ClusterUpdate::CheckProgress { unfenced_at, cut_off, reply }).await != Some(false) {
             stall_time.set(Duration::ZERO);
         }
     }

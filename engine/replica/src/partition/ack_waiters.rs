@@ -80,6 +80,14 @@ impl AckWaiters {
         }
     }
 
+    /// Like [`Self::fail_all`], but tasks keep waiting.
+    pub(super) fn fail_batches(&mut self, error: ErrorCode) {
+        let is_task = |(_, waiter): &(Offset, AckWaiter)| matches!(waiter, AckWaiter::Task(_));
+        let (tasks, batches) = std::mem::take(&mut self.0).into_iter().partition(is_task);
+        self.0 = tasks;
+        Self(batches).fail_all(error);
+    }
+
     pub(super) fn fail_all(&mut self, error: ErrorCode) {
         std::mem::take(&mut self.0).into_iter().for_each(|(_, waiter)| waiter.complete(Err(error)));
     }

@@ -69,6 +69,9 @@ impl ConsumerRead<'_> {
         if self.consumer.is_leader_only && !self.partition.is_leader() && !self.is_relay() {
             return Break(self.error(ErrorCode::NotLeaderOrFollower));
         }
+        if self.partition.is_leader() && replica.is_cut_off() {
+            return Break(self.error(ErrorCode::NotLeaderOrFollower));
+        }
         let Some(fetch_offset) = Offset::from_wire(self.read.fetch_offset) else {
             return Break(self.error(ErrorCode::OffsetOutOfRange));
         };
@@ -119,11 +122,12 @@ impl ConsumerRead<'_> {
         Continue(())
     }
 
-    /// Breaks if this follower has left the ISR, so it may get no more records, and the consumer may have been sent
-    /// here by a redirect or by Metadata.
+    /// Breaks if this follower has left the ISR or is cut off, so it may get no more records, and the consumer may have
+    /// been sent here by a redirect or by Metadata.
     fn check_follower_is_in_isr(&self) -> ControlFlow<ConsumerReadResult> {
         let replica = &self.partition.replica;
-        if self.partition.follower().is_none_or(|follower| follower.is_in_isr()) || replica.context.is_read_replica() {
+        let is_in_isr = self.partition.follower().is_none_or(|follower| follower.is_in_isr() && !replica.is_cut_off());
+        if is_in_isr || replica.context.is_read_replica() {
             return Continue(());
         }
         if self.consumer.may_use_relay && replica.uses_relays() {

@@ -53,6 +53,12 @@ impl DelayedOperations {
         self.wake_fetches();
     }
 
+    /// Fails the batches that wait to be committed, and wakes every fetch. The leadership continues.
+    pub(super) fn on_cut_off(&mut self) {
+        self.committed.fail_batches(ErrorCode::NotLeaderOrFollower);
+        self.wake_fetches();
+    }
+
     /// Wakes consumer and replica fetches. Each reads the partition again.
     pub(super) fn wake_fetches(&mut self) {
         self.consumer_fetches.wake_all();

@@ -280,6 +280,18 @@ impl LocalReplica {
         self.delayed.borrow_mut().consumer_fetches.subscribe(waiter, request_index);
     }
 
+    /// Returns whether this replica rejects its clients because the broker has lost the cluster.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.context.metadata.is_cut_off_from(&self.topic, &self.key)
+    }
+
+    /// Ends the waiting requests of clients if the replica is cut off, so that they move without waiting for a timeout.
+    pub(crate) fn on_cut_off_changed(&self) {
+        if self.is_cut_off() {
+            self.delayed.borrow_mut().on_cut_off();
+        }
+    }
+
     /// Wakes the consumer and replica fetches that wait on this partition.
     pub fn wake_fetches(&self) {
         self.delayed.borrow_mut().wake_fetches();

@@ -39,7 +39,10 @@ impl ReplicaManager {
                 let _ = reply.send(());
             }
             ClusterUpdate::PauseAndDrain { reply } => self.transfer_all_leaderships(reply),
-            ClusterUpdate::CheckProgress { unfenced_at, reply } => {
+            ClusterUpdate::CheckProgress { unfenced_at, cut_off, reply } => {
+                if self.context.metadata.set_cut_off(cut_off) {
+                    self.partitions().iter().for_each(|partition| partition.replica().on_cut_off_changed());
+                }
                 self.context.unfenced_at.set(unfenced_at);
                 if let Some(unfenced_at) = unfenced_at {
                     self.context.uploads.bucket.record_unsealed(unfenced_at);

@@ -22,6 +22,8 @@ use sakia_remote::cost::ZoneRelation;
 use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::warn;
 
+use super::CutOff;
+
 /// The cluster metadata as one shard has applied it.
 pub struct MetadataCache {
     config: Arc<BrokerConfig>,
@@ -38,6 +40,8 @@ pub struct MetadataCache {
     has_object_acks: Cell<bool>,
     /// The latest registration that was reported for lacking the inter-broker listener.
     warned_epoch: Cell<Option<BrokerEpoch>>,
+    /// Set while the image is frozen because the broker has lost the cluster.
+    cut_off: RefCell<Option<Arc<CutOff>>>,
 }
 
 impl MetadataCache {
@@ -51,6 +55,7 @@ impl MetadataCache {
             topic_configs: RefCell::default(),
             has_object_acks: Cell::new(false),
             warned_epoch: Cell::new(None),
+            cut_off: RefCell::default(),
         }
     }
 
@@ -292,8 +297,29 @@ impl MetadataCache {
     /// Like [`Self::leader_of`], for a response (KIP-951), which has the epoch even if there is no leader.
     pub fn current_leader(&self, key: &TopicIdPartition) -> Option<CurrentLeader> {
         let image = self.image.borrow();
-        let partition = image.partition(key)?;
+        let partition = image.partition(key).filter(|_| self.presumed_leader(key).is_none())?;
         Some(CurrentLeader { leader_id: partition.leader, leader_epoch: partition.leader_epoch })
+    }
+
+    /// Returns `None` unless this broker is cut off from the cluster.
+    pub fn cut_off(&self) -> Option<Arc<CutOff>> {
+        self.cut_off.borrow().clone()
+    }
+
+    /// Returns whether the value has changed.
+    pub(crate) fn set_cut_off(&self, cut_off: Option<Arc<CutOff>>) -> bool {
+        self.cut_off.replace(cut_off) != *self.cut_off.borrow()
+    }
+
+    /// Returns the broker to which this one sends the clients of a partition because it is cut off.
+    pub fn presumed_leader(&self, key: &TopicIdPartition) -> Option<BrokerId> {
+        self.cut_off.borrow().as_ref()?.presumed_leader(self.image.borrow().partition(key)?)
+    }
+
+    /// Returns whether the local replica rejects producers and consumers because this broker is cut off. The
+    /// coordinators would not recover from a rejected write in the same leader epoch, so internal topics continue.
+    pub(crate) fn is_cut_off_from(&self, topic: &str, key: &TopicIdPartition) -> bool {
+        self.presumed_leader(key).is_some() && !is_internal(topic)
     }
 
     /// Returns whether the log directory of `broker`'s replica has failed.

@@ -5,7 +5,7 @@
 //!
 //! | concern | modules |
 //! | --- | --- |
-//! | metadata and configs | `metadata_cache` |
+//! | metadata and configs | `metadata_cache`, `cut_off` |
 //! | log directories | `log_dir`, `log_dir_moves` |
 //! | queues to the remote WAL | `upload_queue`, `fill_queue`, `bucket_state` |
 //! | queues to the replica manager and the fetchers | `maintenance_queue`, `fetcher_updates`, `outgoing` |
@@ -13,6 +13,7 @@
 
 pub mod bucket_state;
 mod context;
+mod cut_off;
 pub mod fetcher_updates;
 pub mod fill_queue;
 pub mod intact_since;
@@ -26,6 +27,7 @@ pub(crate) mod replication_quota;
 pub mod upload_queue;
 
 pub(crate) use context::ShardContext;
+pub use cut_off::CutOff;
 pub(crate) use maintenance_queue::VisitReason;
 pub use metadata_cache::MetadataCache;
 pub use replication_quota::{ReplicationQuota, ReplicationQuotas};

@@ -422,6 +422,66 @@ fn relay_that_cannot_reach_the_leader_is_replaced() {
     assert_eq!(routes(), [Some(3), Some(2)]);
 }
 
+/// Returns the error with which broker 2 responds to a consumer in its zone at the start of a partition.
+async fn fetch_error(kafka: &KafkaClient, partition: i32) -> ErrorCode {
+    let (id, view) = kafka.cached_partition(&(TOPIC.to_owned(), partition)).expect("the metadata is cached");
+    let read = FetchParams { id, partition, offset: 0, leader_epoch: view.leader_epoch, bytes_max: 99, rack: "" };
+    ErrorCode::from_wire(kafka.fetch(2, read).await.expect("the broker responds").error_code)
+}
+
+/// The client asks only broker 2 for metadata, like a Java client that has no other connection.
+#[test]
+fn broker_that_has_lost_the_cluster_sends_its_clients_elsewhere() {
+    for reaches_brokers in [false, true] {
+        let cluster = start(vec![vec![1, 2, 3], vec![2, 3, 1], vec![2, 3, 1]], &[]);
+        let shrink = async |kafka: Rc<KafkaClient>| kafka.reassign(&(TOPIC.to_owned(), 2), Some(vec![2])).await;
+        assert_eq!(cluster.with_client("admin", shrink), ErrorCode::None);
+        cluster.world.run_for(SECOND);
+        let victim = &cluster.brokers[1].machine;
+        let others = [&cluster.controllers[0].machine, &cluster.brokers[0].machine, &cluster.brokers[2].machine];
+        let cut = &others[..if reaches_brokers { 1 } else { 3 }];
+        cut.iter().for_each(|other| cluster.world.network().partition(victim, other));
+        cluster.with_client("app", async move |_| {
+            let kafka = KafkaClient::new("app,az=az2", &["az2".to_owned()]);
+            assert_eq!(leaders(&kafka).await, [Some(2); 3]);
+            sleep(SECOND * 3 / 4).await;
+            let waiting = spawn(TaskPriority::Foreground, produce(kafka.clone(), 2, 1, numbered(0, 9)));
+            sleep(2 * SECOND).await;
+            assert_eq!(leaders(&kafka).await, [Some(1), Some(3), Some(2)]);
+            assert!(reaches_brokers || waiting.await.error_code == ErrorCode::NotLeaderOrFollower.code());
+            for partition in [0, 1] {
+                assert_eq!(fetch_error(&kafka, partition).await, ErrorCode::NotLeaderOrFollower);
+            }
+            let rejected = produce(kafka.clone(), 2, 1, numbered(0, 9)).await;
+            assert_eq!((rejected.error_code, rejected.current_leader.leader_id), (6, -1));
+            for partition in 0..3 {
+                pipeline(kafka.clone(), partition, 3, 9, MS).await;
+            }
+        });
+
+        cluster.world.network().heal_all();
+        checks::wait_full_isr(&cluster, &[(TOPIC.to_owned(), 0), (TOPIC.to_owned(), 1)]);
+        cluster.world.run_for(2 * SECOND);
+        assert_eq!(cluster.with_client("app,az=az2", async |kafka| leaders(&kafka).await), [Some(2); 3]);
+    }
+}
+
+#[test]
+fn outage_of_the_controllers_changes_no_route_even_if_a_broker_fails_too() {
+    let mut cluster = start(vec![vec![1, 2], vec![2, 1], vec![2, 3]], &[]);
+    cluster.crash_controller(0, Crash::Kill);
+    cluster.crash_broker(2, Crash::Kill);
+    cluster.world.run_for(5 * SECOND);
+    cluster.with_client("app", async |_| {
+        let kafka = KafkaClient::new("app,az=az2", &["az2".to_owned()]);
+        assert_eq!(leaders(&kafka).await, [Some(2); 3]);
+        for partition in [0, 1] {
+            pipeline(kafka.clone(), partition, 3, 9, MS).await;
+        }
+        assert_eq!(fetch_error(&kafka, 2).await, ErrorCode::None);
+    });
+}
+
 #[test]
 fn relay_that_still_fetches_but_cannot_open_a_session_is_replaced() {
     let cluster = start_with_shared_zone(1, vec![vec![1, 2, 3]]);

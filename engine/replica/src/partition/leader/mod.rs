@@ -256,6 +256,10 @@ impl Leader {
             return Ok(self.ack(replica, committed..committed, None));
         }
         self.check_append(acks, &replica.context)?;
+        if replica.is_cut_off() {
+            let message = "The broker has lost the cluster, and has probably been replaced.";
+            return Err(LeaderAppendError::rejected(ErrorCode::NotLeaderOrFollower, message));
+        }
         if replica.is_out_of_disk_space() {
             let message = "The log directory is full. Writes resume when space is available.";
             return Err(LeaderAppendError::rejected(ErrorCode::KafkaStorageError, message));
