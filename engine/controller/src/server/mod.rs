@@ -214,7 +214,8 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         .leader_rebalance_interval
         .map(|interval| spawn(Background, elect_leaders::run_rebalance_loop(controller.clone(), interval)));
     let takeover_task = process_config.wal.move_after.map(|move_after| {
-        spawn(Background, takeovers::run(controller.clone(), process_config.session_timeout, move_after))
+        let wal = process_config.wal.clone();
+        spawn(Background, takeovers::run(controller.clone(), process_config.session_timeout, move_after, wal))
     });
     let impairment_task = spawn(Background, impaired_leaders::run(controller.clone()));
     let defaults_task = spawn(Background, configs.clone().run_cluster_defaults_loop());

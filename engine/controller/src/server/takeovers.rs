@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sakia_config::WalConfig;
 use sakia_io::{Instant, now, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, WalAck};
@@ -24,11 +25,11 @@ const SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 ///
 /// After all brokers have been down, the first one to return waits `session_timeout` for the others. It would otherwise
 /// take over the whole cluster.
-pub(super) async fn run(controller: Controller, session_timeout: Duration, move_after: Duration) {
+pub(super) async fn run(controller: Controller, session_timeout: Duration, move_after: Duration, wal: WalConfig) {
     let mut planner = TakeoverPlanner::new(session_timeout, move_after);
     loop {
         let index = controller.commit_index();
-        let takeovers = planner.plan(&controller.image(), now());
+        let takeovers = planner.plan(&controller.image(), &wal, now());
         if controller.is_active() {
             for partitions in takeovers.chunks(ELECTIONS_PER_ENTRY_MAX) {
                 propose(&controller, partitions).await;
@@ -66,7 +67,7 @@ impl TakeoverPlanner {
     }
 
     /// Returns the takeovers that are due.
-    fn plan(&mut self, image: &Image, now: Instant) -> Vec<Takeover> {
+    fn plan(&mut self, image: &Image, wal: &WalConfig, now: Instant) -> Vec<Takeover> {
         let previous = std::mem::take(&mut self.abandoned_since);
         if image.active_brokers().next().is_none() {
             self.serving_since = None;
@@ -79,7 +80,7 @@ impl TakeoverPlanner {
         for (key, partition) in image.partitions().filter(|(_, partition)| partition.wal_ack == WalAck::Object) {
             let partition_epoch = partition.partition_epoch;
             if partition.leader.is_none() {
-                let successor = image.choose_successor(&key, |_| None);
+                let successor = image.choose_successor(&key, |rack| wal.sequenced_bucket_zone(rack));
                 takeovers.extend(successor.map(|broker| Takeover {
                     key,
                     partition_epoch,

@@ -109,8 +109,8 @@ impl Fixture {
     }
 
     /// Writes while a broker restarts and a stand-in leads its partition.
-    fn restart_under_load(&mut self, number: usize) {
-        self.cluster.stop_broker(number);
+    fn restart_under_load(&mut self, number: usize, stop: fn(&mut Cluster, usize)) {
+        stop(&mut self.cluster, number);
         let mut hosts = self.cluster.hosts();
         hosts.remove(number);
         self.assert_writable(&format!("without{number}-"), &hosts, FAILOVER_BOUND);
@@ -197,10 +197,19 @@ fn sole_replica_moves_to_its_own_zone_as_a_last_resort_and_reports_it() {
 
 #[test]
 fn sole_replicas_survive_the_loss_of_a_zone_after_a_rolling_restart() {
+    lose_zone_after_restarts(Cluster::stop_broker);
+}
+
+#[test]
+fn sole_replicas_survive_the_loss_of_a_zone_after_each_broker_has_crashed() {
+    lose_zone_after_restarts(|cluster, number| cluster.crash_broker(number, Crash::Kill));
+}
+
+fn lose_zone_after_restarts(stop: fn(&mut Cluster, usize)) {
     let assignment = vec![vec![1], vec![2], vec![3], vec![1]];
     let mut test = Fixture::with_assignment(assignment, &[]);
     test.assert_writable("before", &test.cluster.hosts(), FAILOVER_BOUND);
-    (0..3).for_each(|number| test.restart_under_load(number));
+    (0..3).for_each(|number| test.restart_under_load(number, stop));
     let ends = checks::list_offsets(&test.cluster, &test.partitions, LATEST);
     test.lose_first_zone();
     for ((_, partition), end) in ends {
@@ -217,7 +226,7 @@ fn consumer_reads_up_to_the_records_in_a_lost_bucket_and_then_gets_an_error() {
     let code = test.cluster.with_client("admin", async |kafka| ConfigChange::maintenance(2, true).send(&kafka).await);
     assert_eq!(code.ok(), Some(ErrorCode::None));
     let end = checks::list_offsets(&test.cluster, &test.partitions, LATEST)[&test.partitions[0]];
-    test.restart_under_load(0);
+    test.restart_under_load(0, Cluster::stop_broker);
     test.lose_first_zone();
     assert_eq!(test.read_without_first_zone(0), (end, ErrorCode::KafkaStorageError));
     test.finish();
