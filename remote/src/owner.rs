@@ -3,8 +3,10 @@
 //! ```text
 //! <prefix>/owners/<cluster id>/<incarnation>/<store>-<broker epoch>
 //! ```
-//! Only the existence of a marker decides who owns a store. Its key is unique to the broker registration that wrote it,
-//! even among clusters that were given the same cluster ID.
+//! Only the existence of a marker matters. Its key is unique to the broker registration that wrote it, even among
+//! clusters that were given the same cluster ID. A [`record`] says which history of that cluster owns the store.
+
+pub mod record;
 
 use bytes::Bytes;
 use sakia_protocol::batch::crc;

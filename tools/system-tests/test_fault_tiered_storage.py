@@ -498,14 +498,17 @@ def test_verify_reads_records_only_on_request(cluster):
 
 @pytest.mark.full
 def test_repair_deletes_old_orphans_of_a_deleted_topic(cluster):
-    """The topic is deleted while it has no leader, so no broker deletes its remote segments."""
+    """The topic is deleted while it has no leader, and the other broker is killed before it has cleaned up."""
     topic = "deleted"
     cluster.create_assigned_topic(topic, [[2]], {**SEGMENT_PER_RECORD, **NO_LOCAL_RETENTION})
     cluster.produce(topic, range(3))
     cluster.wait_until_tiered(topic, node=2)
     cluster.kill(2)
-    with cluster.connect() as client:
-        assert client.delete_topics(topic) == [errors.NONE]
+    with cluster.proxy.injecting(Rule(s3_faults.error(503, "SlowDown"), "LIST")):
+        with cluster.connect() as client:
+            assert client.delete_topics(topic) == [errors.NONE]
+        cluster.kill(1)
+    cluster.start(1)
     cluster.start(2)
     cluster.wait_until_ready()
 

@@ -1,11 +1,12 @@
 """Data of a later release gets a message that names its version, and is not touched."""
 
+import shutil
 import struct
 
 import pytest
 
 from recordings import RecordedCluster
-from support.cluster import CONTROLLER
+from support.cluster import CONTROLLER, CommandError
 from support.process import START_TIMEOUT
 from support.protocol.batches import crc32c
 
@@ -96,4 +97,20 @@ def test_node_does_not_start_on_a_later_version(sandbox, node, pattern, change):
     before = files_of(cluster.data_dir)
     assert cluster.start(node).wait(START_TIMEOUT) == 1
     assert f"version {VERSION}" in cluster.log(node)
+    assert files_of(cluster.data_dir) == before
+
+
+@pytest.mark.parametrize("kind", ["metadata", "offsets", "logs"])
+def test_restore_fails_on_backups_of_a_later_version(sandbox, kind):
+    cluster = RecordedCluster(sandbox)
+    cluster.unpack("level-1")
+    for node in cluster.nodes:
+        shutil.rmtree(cluster.log_dir(node))
+    paths = list(cluster.data_dir.glob(f"bucket/*/backups/*/*/{kind}/**/=*"))
+    # The older backups of the metadata stay readable, and must not be used instead.
+    for path in [max(paths, key=lambda path: path.name)] if kind == "metadata" else paths:
+        path.write_bytes(raise_version(path.read_bytes(), b"SAKIABAK"))
+    before = files_of(cluster.data_dir)
+    with pytest.raises(CommandError, match=f"version {VERSION} of the backup"):
+        cluster.restore()
     assert files_of(cluster.data_dir) == before

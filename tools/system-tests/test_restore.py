@@ -30,7 +30,7 @@ OBJECT_ACK = {**TIERED, "remote.wal.ack": "object"}
 
 def assert_mistakes_are_rejected(cluster):
     controller = cluster.controllers[0]
-    with pytest.raises(CommandError, match="tiered storage is not the lost cluster's"):
+    with pytest.raises(CommandError, match="does not name the lost cluster's tiered storage"):
         restore(cluster, controller, changes={"remote.log.storage.url": s3_url(cluster.base_port, "teir")})
     joining = {"controller.quorum.voters": "", "controller.quorum.bootstrap.servers": "host3:9093,host4:9093"}
     with pytest.raises(CommandError, match="only joins an existing quorum"):

@@ -56,7 +56,7 @@ def test_hanging_transaction_degrades_the_cluster_until_it_is_aborted(sandbox):
     wait_for("a healthy cluster", lambda: health().returncode == 0, 30)
 
 
-def test_restore_that_loses_a_topic_says_so_and_needs_accept_loss(sandbox):
+def test_restore_that_loses_a_topic_says_so(sandbox):
     cluster = TwoBrokerCluster(sandbox, CONFIG).start_all()
     with cluster.connect() as client:
         for topic, config in {"local": {"remote.wal.storage.enable": "false"}, "ledger": OBJECT_ACK}.items():
@@ -73,5 +73,5 @@ def test_restore_that_loses_a_topic_says_so_and_needs_accept_loss(sandbox):
         assert summary in result.stdout and "ledger:" not in result.stdout, result
         return result.returncode
 
-    assert [restore("--dry-run"), restore("--yes")] == [1, 1] and not cluster.log_dir(controller).exists()
-    assert restore("--yes", "--accept-loss") == 0 and cluster.log_dir(controller).exists()
+    assert restore("--dry-run") == 0 and not cluster.log_dir(controller).exists()
+    assert restore("--yes") == 0 and cluster.log_dir(controller).exists()

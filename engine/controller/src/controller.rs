@@ -255,6 +255,12 @@ impl Controller {
         self.0.machine.events_after(index)
     }
 
+    /// Returns the encoded timelines, unless a broker that has applied the entry at `index` knows all of them.
+    pub(crate) fn timelines_after(&self, index: Option<MetadataIndex>) -> Option<Vec<u8>> {
+        let timelines = self.0.machine.timelines();
+        (timelines.last().map(|last| last.start) > index).then(|| sakia_protocol::binary::encode(&*timelines))
+    }
+
     /// Waits up to `max_wait` for an entry after `index` to be applied.
     pub async fn wait_for_entry_after(&self, index: MetadataIndex, max_wait: Duration) {
         // The caller checks the index again whether or not the wait timed out.

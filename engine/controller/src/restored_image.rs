@@ -11,6 +11,7 @@ use std::{fmt, io};
 
 use sakia_io::fs;
 use sakia_metadata::Image;
+use sakia_metadata::timeline::Timelines;
 use serde::{Deserialize, Serialize};
 
 use crate::controller::create_dir_durably;
@@ -95,7 +96,7 @@ pub(crate) async fn convert_to_snapshot(config: &ControllerConfig) -> io::Result
         let voters: BTreeMap<_, _> = config.initial_voters.keys().map(|id| (raft_id(*id), Member::default())).collect();
         let last = Some(LogId::new(Term::new(0), image.index.get().unsigned_abs()));
         let meta = SnapshotMeta { last_log_id: last, last_membership: Membership::new(last, voters.into()) };
-        snapshot::save(dir, last, snapshot::encode(&meta, &image)).await?;
+        snapshot::save(dir, last, snapshot::encode(&meta, &Timelines::default(), &image)).await?;
     }
     fs::remove_file(&path).await?;
     fs::sync_dir(dir).await

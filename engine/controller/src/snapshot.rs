@@ -2,18 +2,22 @@
 //!
 //! ```text
 //! snapshot-<index, 20 digits>
-//! magic "SKSN" · format version u16 = 1 · meta length u32 · meta (CBOR: log id, membership) · image · crc32c u32
+//! magic "SKSN" · format version u16 = 1 · meta length u32 · meta (CBOR: log id, membership, timelines) · image ·
+//! crc32c u32
 //! ```
 //! A snapshot is written to a temporary file, synced and renamed, and then the directory is synced. A checksum mismatch
 //! therefore means corruption. The previous snapshot is then used, provided that the log still continues from it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use ciborium::Value;
 use sakia_io::fs;
 use sakia_metadata::image::Image;
-use sakia_protocol::binary::{Binary, DecodeError, Format};
+use sakia_metadata::timeline::Timelines;
+use sakia_protocol::binary::{self, Binary, DecodeError, Format};
 
 use crate::limits::RETAINED_SNAPSHOTS;
 use crate::raft_types::LogId;
@@ -22,12 +26,20 @@ use crate::version_check::UnsupportedMetadata;
 const FORMAT: Format = Format { name: "metadata snapshot", magic: b"SKSN", version: 1 };
 const PREFIX: &str = "snapshot-";
 
+/// The optional field of the head that has the encoded [`Timelines`].
+const TIMELINES_FIELD: &str = "timelines";
+
 /// A snapshot's last log ID and the voters at that point.
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<crate::raft_types::Quorum>;
 
-pub(crate) fn encode(meta: &SnapshotMeta, image: &Image) -> Vec<u8> {
+pub(crate) fn encode(meta: &SnapshotMeta, timelines: &Timelines, image: &Image) -> Vec<u8> {
+    let mut head = Value::serialized(meta).expect("the metadata can be represented in CBOR");
+    if timelines.last().is_some() {
+        let fields = head.as_map_mut().expect("the metadata is a struct");
+        fields.push((TIMELINES_FIELD.into(), Value::Bytes(binary::encode(timelines))));
+    }
     let mut meta_bytes = Vec::new();
-    ciborium::into_writer(meta, &mut meta_bytes).expect("serializing snapshot metadata to a Vec cannot fail");
+    ciborium::into_writer(&head, &mut meta_bytes).expect("serializing snapshot metadata to a Vec cannot fail");
     FORMAT.encode(|out| {
         meta_bytes.put(out);
         out.extend_from_slice(&image.encode());
@@ -39,8 +51,25 @@ pub(crate) fn decode(bytes: Bytes) -> Result<LoadedSnapshot, DecodeError> {
         let meta_bytes: Vec<u8> = input.read()?;
         let meta = ciborium::from_reader(&meta_bytes[..]).map_err(|_| DecodeError::Invalid("snapshot metadata"))?;
         let encoded_image = bytes.slice_ref(input.rest());
-        Ok(LoadedSnapshot { meta, image: Image::decode(&encoded_image)?, encoded_image, bytes: bytes.clone() })
+        let timelines = decode_timelines(&meta_bytes)?;
+        Ok(LoadedSnapshot {
+            meta,
+            timelines,
+            image: Image::decode(&encoded_image)?,
+            encoded_image,
+            bytes: bytes.clone(),
+        })
     })
+}
+
+fn decode_timelines(head: &[u8]) -> Result<Timelines, DecodeError> {
+    let mut fields: BTreeMap<String, Value> =
+        ciborium::from_reader(head).map_err(|_| DecodeError::Invalid("snapshot metadata"))?;
+    match fields.remove(TIMELINES_FIELD) {
+        None => Ok(Timelines::default()),
+        Some(Value::Bytes(bytes)) => binary::decode(&bytes),
+        Some(_) => Err(DecodeError::Invalid("timelines")),
+    }
 }
 
 /// Returns whether a snapshot or an image is corrupt. After any other error, its checksum has matched, so it is what
@@ -88,6 +117,7 @@ pub(crate) async fn save(dir: &Path, last: Option<LogId>, bytes: Vec<u8>) -> io:
 
 pub(crate) struct LoadedSnapshot {
     pub(crate) meta: SnapshotMeta,
+    pub(crate) timelines: Timelines,
     pub(crate) image: Image,
     /// The part of `bytes` that holds the image.
     pub(crate) encoded_image: Bytes,

@@ -3,7 +3,7 @@
 //! The image, the recent events and the applied index change together, with no `.await` between them. A published image
 //! is immutable. An entry that this release cannot decode, or a format level that it does not support, stops the node.
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,7 @@ use sakia_io::wall_clock_ms;
 use sakia_metadata::event::{Event, VotersChanged};
 use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_metadata::image::{FeatureRange, Image};
+use sakia_metadata::timeline::{Timeline, Timelines};
 use sakia_protocol::ids::{ControllerEpoch, MetadataIndex};
 use usize_cast::FromUsize;
 
@@ -41,6 +42,7 @@ use crate::{snapshot, watch};
 /// The state after the last applied entry.
 struct AppliedState {
     image: Arc<Image>,
+    timelines: Timelines,
     applied: Option<LogId>,
     membership: Membership,
     recent: RecentEvents,
@@ -83,23 +85,41 @@ impl StateMachine {
     /// Loads the newest snapshot in `dir`, or starts with an empty image.
     pub(crate) async fn open(dir: &Path, format_levels: FeatureRange) -> io::Result<Self> {
         snapshot::remove_unfinished(dir).await?;
-        let (early, image, applied, membership) = match snapshot::load(dir).await? {
-            Some(LoadedSnapshot { meta, image, encoded_image, .. }) => {
-                (EarlyReplay::from_snapshot(&image, &encoded_image), image, meta.last_log_id, meta.last_membership)
+        let (early, image, timelines, applied, membership) = match snapshot::load(dir).await? {
+            Some(LoadedSnapshot { meta, timelines, image, encoded_image, .. }) => (
+                EarlyReplay::from_snapshot(&image, &encoded_image),
+                image,
+                timelines,
+                meta.last_log_id,
+                meta.last_membership,
+            ),
+            None => {
+                (Some(EarlyReplay::from_start()), Image::default(), Timelines::default(), None, Membership::default())
             }
-            None => (Some(EarlyReplay::from_start()), Image::default(), None, Membership::default()),
         };
         check_format_level(format_levels, image.format_level())?;
         let index = image.index;
         let recent = RecentEvents::new(index);
-        let machine =
-            AppliedState { image: Arc::new(image), applied, membership, recent, elections: None, format_levels, early };
+        let machine = AppliedState {
+            image: Arc::new(image),
+            timelines,
+            applied,
+            membership,
+            recent,
+            elections: None,
+            format_levels,
+            early,
+        };
         let applied_index = Rc::new(watch::Sender::new(index));
         Ok(Self { machine: Rc::new(RefCell::new(machine)), applied_index, dir: dir.into() })
     }
 
     pub(crate) fn image(&self) -> Arc<Image> {
         Arc::clone(&self.machine.borrow().image)
+    }
+
+    pub(crate) fn timelines(&self) -> Ref<'_, Timelines> {
+        Ref::map(self.machine.borrow(), |machine| &machine.timelines)
     }
 
     pub(crate) fn applied(&self) -> Option<LogId> {
@@ -213,6 +233,11 @@ impl AppliedState {
                 for event in &decision.events {
                     image.apply(index, event);
                 }
+                if let Command::ActivateController(command) = &proposal.command {
+                    // Every activation proposes a random incarnation, although only the first one adopts it.
+                    let controller_epoch = image.controller_epoch;
+                    self.timelines.push(Timeline { id: command.incarnation, controller_epoch, start: index });
+                }
             }
             Err(error) => tracing::debug!(%index, %error, "command rejected"),
         }
@@ -294,11 +319,16 @@ impl RaftStateMachine<Quorum> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
         let machine = self.machine.borrow();
         let meta = SnapshotMeta { last_log_id: machine.applied, last_membership: machine.membership.clone() };
-        SnapshotWriter { meta, image: Arc::clone(&machine.image), dir: self.dir.to_path_buf() }
+        SnapshotWriter {
+            meta,
+            timelines: machine.timelines.clone(),
+            image: Arc::clone(&machine.image),
+            dir: self.dir.to_path_buf(),
+        }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Bytes) -> io::Result<()> {
-        let LoadedSnapshot { meta: found, image, encoded_image, bytes } =
+        let LoadedSnapshot { meta: found, timelines, image, encoded_image, bytes } =
             snapshot::decode(data).map_err(io::Error::other)?;
         if found.last_log_id != meta.last_log_id {
             return Err(io::Error::other("the snapshot's last log ID does not match its metadata"));
@@ -311,6 +341,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
             machine.recent = RecentEvents::new(index);
             machine.early = EarlyReplay::from_snapshot(&image, &encoded_image);
             machine.image = Arc::new(image);
+            machine.timelines = timelines;
             machine.applied = meta.last_log_id;
             machine.membership = meta.last_membership.clone();
         }
@@ -327,6 +358,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
 /// Builds a snapshot from an immutable image.
 pub(crate) struct SnapshotWriter {
     meta: SnapshotMeta,
+    timelines: Timelines,
     image: Arc<Image>,
     dir: PathBuf,
 }
@@ -337,7 +369,8 @@ impl RaftSnapshotBuilder<Quorum> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<Term, u64, Member, Bytes>> {
         let meta = self.meta.clone();
         let image = Arc::clone(&self.image);
-        let bytes = sakia_io::blocking(move || snapshot::encode(&meta, &image)).await;
+        let timelines = self.timelines.clone();
+        let bytes = sakia_io::blocking(move || snapshot::encode(&meta, &timelines, &image)).await;
         snapshot::save(&self.dir, self.meta.last_log_id, bytes.clone()).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: bytes.into() })
     }

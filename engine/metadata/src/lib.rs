@@ -24,6 +24,7 @@ pub mod scram;
 pub mod store_capability;
 pub mod store_claim;
 mod takeover;
+pub mod timeline;
 
 pub use event::Event;
 pub use image::Image;

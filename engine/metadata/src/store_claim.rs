@@ -2,7 +2,7 @@
 //!
 //! The first broker that uses a store writes an *ownership marker* to it, and the controller commits a [`StoreClaim`]
 //! that names the marker. Every broker then looks for that marker at its own URL, so a location is identified by its
-//! contents rather than by the spelling of its URL. See docs/design/store-failures.md.
+//! contents rather than by the spelling of its URL. See docs/design/ownership.md.
 
 use std::fmt;
 

@@ -546,7 +546,8 @@ pub fn validate_object(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
 /// this waits for a moment when no request is in flight.
 fn check_request_counts(cluster: &Cluster) {
     let counts = |verb| {
-        let received: u64 = cluster.buckets.iter().map(|bucket| bucket.ledger().attempts(verb)).sum();
+        let received: u64 =
+            cluster.buckets.iter().map(|it| it.ledger().attempts(verb) + it.ownership_ledger().attempts(verb)).sum();
         (received, cluster.attempts(verb))
     };
     let agree = |verb| {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use sakia_io::sim::Random;
+use sakia_store::ownership::log::CHALLENGE_TIMEOUT;
 
 use crate::harness::scenario::{COORDINATOR_TOPICS, Fault, Scenario, Step, TIERED_TOPIC, Topic};
 
@@ -26,6 +27,10 @@ impl Scenario {
             self.steps.push((at, Step::Inject(Fault::PowerOutage)));
             at += Duration::from_millis(random.within(50..800));
             self.steps.push((at, Step::Heal(Fault::PowerOutage)));
+            // The next outage usually interrupts the challenge, after which the brokers tier and delete again.
+            if random.ratio(1, 3) {
+                at += CHALLENGE_TIMEOUT;
+            }
         }
         self.steps.sort_by_key(|(at, _)| *at);
         self

@@ -219,6 +219,33 @@ impl Cluster {
         cluster
     }
 
+    /// Creates nodes with the same configs and buckets in a world of their own, so that the two clusters cannot reach
+    /// each other. The disks are empty, and no process is running.
+    pub fn twin(&self) -> Self {
+        let world = World::new(self.world.random().next_u64());
+        world.run_for(self.world.now().as_duration());
+        let twin_of = |node: &Node| Node {
+            is_read_replica: node.is_read_replica,
+            config: node.config.clone(),
+            // Other machines have other boot IDs.
+            boots: node.boots + 1000,
+            ..Node::new(&world, node.id, &node.machine.name(), node.properties.clone())
+        };
+        Self {
+            bucket: self.bucket.clone(),
+            buckets: self.buckets.clone(),
+            tier: self.tier.clone(),
+            controllers: self.controllers.iter().map(twin_of).collect(),
+            brokers: self.brokers.iter().map(twin_of).collect(),
+            client_machine: world.machine("outside"),
+            corrupted: self.corrupted.clone(),
+            readers: Vec::new(),
+            request_checker: RequestChecker::default(),
+            history: None,
+            world,
+        }
+    }
+
     pub fn start_controller(&mut self, number: usize) {
         let node = &mut self.controllers[number];
         node.prepare_start(&self.world);

@@ -38,6 +38,7 @@ use crate::tests::log::recovery;
 use crate::tests::object_ack::durability;
 use crate::tests::object_ack::orphaned_streams;
 use crate::tests::object_ack::restore;
+use crate::tests::object_ack::restore::second_owners::{SecondOwner, second_owner_of};
 use crate::tests::object_ack::takeovers;
 use crate::tests::object_ack::zone_loss;
 use crate::tests::placement::fill;
@@ -187,6 +188,19 @@ fn has_relays_in_shared_zones(seed: u64) -> bool {
 fn has_old_logs_and_slow_deletions(seed: u64) -> bool {
     let slows_deletions = |(_, step): &(_, Step)| matches!(step, Step::Inject(Fault::SlowDeletions(..)));
     ScenarioKind::of(seed) == ScenarioKind::Long && Scenario::generate_long(seed).steps.iter().any(slows_deletions)
+}
+
+fn has_second_owner(seed: u64, second: SecondOwner) -> bool {
+    let ScenarioKind::Small { is_tiered } = ScenarioKind::of(seed) else { return false };
+    second_owner_of(seed, &seeds::small_scenario(seed, is_tiered)) == Some(second)
+}
+
+fn has_rehearsal(seed: u64) -> bool {
+    has_second_owner(seed, SecondOwner::Rehearsal)
+}
+
+fn has_rollback(seed: u64) -> bool {
+    has_second_owner(seed, SecondOwner::Rollback)
 }
 
 fn has_name_server_down(seed: u64) -> bool {
@@ -547,6 +561,14 @@ mutation_tests! {
     detects_download_of_each_slice:
         DownloadEachSlice within 4 seeds of Seeds(has_wide_takeover),
         expected_failures ["too many store requests per object"];
+
+    detects_restore_beside_running_cluster:
+        RestoreWithoutChallenge within 2 seeds of Seeds(has_rehearsal),
+        expected_failures ["was not rejected"];
+
+    detects_rolled_back_volumes_in_the_same_stores:
+        IgnoreOwnershipLog within 16 seeds of Seeds(has_rollback),
+        expected_failures [TWO_VALUES, "the records are acknowledged"];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

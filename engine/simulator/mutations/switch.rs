@@ -175,6 +175,10 @@ pub enum Mutation {
     LookUpForEachAttempt,
     /// R26: Recovery and backfill send one GET for each partition and object.
     DownloadEachSlice,
+    /// R22: A restore takes the stores without finding out whether their owner is running.
+    RestoreWithoutChallenge,
+    /// R13: Brokers use a store whichever history of their cluster owns it.
+    IgnoreOwnershipLog,
 }
 
 thread_local! {

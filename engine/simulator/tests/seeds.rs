@@ -11,6 +11,7 @@
 //! Half of them have the default replication settings, with which brokers switch between the bucket and the network.
 //! A quarter have small memory pools, and clients that exhaust them.
 //! In three of seven, clients use relays. In a sixth, name resolution is slow. A third have a real store.
+//! Some with backups end with a clone, a rollback or a restore beside the running cluster.
 //! All vary the settings of their clients and add a consumer group. Every seed checks that clients make progress.
 //!
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
@@ -28,6 +29,7 @@ use crate::checkers::coverage::{self, Report};
 use crate::harness::large_scenarios::Focus;
 use crate::harness::scenario::{self, Scenario, Simulation};
 use crate::tests::failover::failover_matrix;
+use crate::tests::object_ack::restore::second_owners::{run_after_scenario, second_owner_of};
 
 /// Seeds that run in addition to the configured range, one of them in the gate. Add every seed that exposes a bug.
 ///
@@ -121,26 +123,38 @@ pub fn run(seed: u64) -> u64 {
         ScenarioKind::Wide(focus) => {
             scenario::run_with(seed, &Scenario::generate_wide(seed, focus), Simulation::start_load)
         }
-        ScenarioKind::Small { is_tiered } => scenario::run(seed, |scenario, random| {
-            let scenario = if is_tiered { scenario.with_tier(random) } else { scenario };
-            let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
-            let scenario = scenario.with_random_clients(seed);
-            let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
-            let scenario = scenario.with_random_power_outages(seed).with_random_odd_timestamps(seed);
-            let scenario = scenario.with_random_mirror(seed).with_random_lag_queries(seed);
-            let scenario = scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed);
-            let scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);
-            let scenario = scenario.with_random_greedy_clients(seed).with_random_zone_loss(seed);
-            let scenario = scenario.with_random_takeovers(seed).with_random_relays(seed);
-            let scenario = scenario.with_random_slow_lookups(seed).with_random_store(seed);
-            let scenario = scenario.with_random_disk_pressure(seed);
-            // These depend on the faults above, and add topics that would not survive a power outage.
-            if scenario.has_power_outage() || scenario.has_takeovers() {
-                return scenario;
+        ScenarioKind::Small { is_tiered } => {
+            let scenario = small_scenario(seed, is_tiered);
+            let cluster = scenario::run_and_keep_cluster(seed, &scenario, Simulation::start_load).cluster;
+            let hash = cluster.world.trace_hash();
+            if let Some(second) = second_owner_of(seed, &scenario) {
+                run_after_scenario(cluster, second);
             }
-            scenario.with_random_volume_faults(seed).with_random_unresponsive_broker(seed)
-        }),
+            hash
+        }
     }
+}
+
+pub fn small_scenario(seed: u64, is_tiered: bool) -> Scenario {
+    let random = &mut Random::seeded(seed).fork();
+    let scenario = Scenario::generate(random);
+    let scenario = if is_tiered { scenario.with_tier(random) } else { scenario };
+    let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
+    let scenario = scenario.with_random_clients(seed);
+    let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
+    let scenario = scenario.with_random_power_outages(seed).with_random_odd_timestamps(seed);
+    let scenario = scenario.with_random_mirror(seed).with_random_lag_queries(seed);
+    let scenario = scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed);
+    let scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);
+    let scenario = scenario.with_random_greedy_clients(seed).with_random_zone_loss(seed);
+    let scenario = scenario.with_random_takeovers(seed).with_random_relays(seed);
+    let scenario = scenario.with_random_slow_lookups(seed).with_random_store(seed);
+    let scenario = scenario.with_random_disk_pressure(seed);
+    // These depend on the faults above, and add topics that would not survive a power outage.
+    if scenario.has_power_outage() || scenario.has_takeovers() {
+        return scenario;
+    }
+    scenario.with_random_volume_faults(seed).with_random_unresponsive_broker(seed)
 }
 
 #[test]

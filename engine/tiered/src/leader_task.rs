@@ -12,7 +12,7 @@ use tracing::{debug, warn};
 
 use crate::error::TieringError;
 use crate::partitions::TieredPartition;
-use crate::{TieredStorage, copier, expiration, gaps, orphan_cleanup};
+use crate::{TieredStorage, copier, expiration, gaps};
 
 /// One pass over a partition by its current leader.
 pub(crate) struct LeaderTask {
@@ -83,7 +83,7 @@ impl LeaderTask {
         gaps::repair(self).await?;
         expiration::delete_expired_segments(self).await?;
         expiration::delete_unfinished_segments(self).await?;
-        orphan_cleanup::delete_orphaned_objects(self).await?;
+        self.state.scanned_generation.set(Some(self.generation));
         expiration::release_remote_log(self).await
     }
 

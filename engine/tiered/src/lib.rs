@@ -6,8 +6,8 @@
 //! - **Upload.** The leader's `copier` uploads a closed segment as several part objects and one manifest object,
 //!   and publishes events to the `metadata_topic`. Every replica applies the events to its
 //!   `segment_catalog`, and may then delete its local segment.
-//! - **Deletion.** The leader's `expiration` deletes remote segments by retention, and `orphan_cleanup` deletes objects
-//!   that no metadata refers to.
+//! - **Deletion.** The leader's `expiration` deletes remote segments by retention, and `deleted_topics` deletes what the
+//!   leaders of a deleted topic have left behind.
 //! - **Disabling.** Before the remote segments of a topic are deleted, `disabling` has each replica download what
 //!   `local_retention` keeps, and what other replicas have on their disks.
 //! - **Repair.** `rebuild` derives the events from the objects in the store, after the metadata topic has lost them.
@@ -22,6 +22,7 @@
 pub mod batches;
 mod copier;
 mod cost_attribution;
+mod deleted_topics;
 mod disabling;
 mod error;
 mod expiration;
@@ -31,7 +32,6 @@ mod leader_task;
 mod local_retention;
 mod metadata_topic;
 mod metrics;
-mod orphan_cleanup;
 mod partitions;
 mod read_ahead;
 mod read_cache;
@@ -46,7 +46,6 @@ mod task_metrics;
 
 pub use cost_attribution::{ClientCostMetrics, CostAttribution};
 pub use metrics::TieredStorageMetrics;
-pub use orphan_cleanup::ORPHAN_RETENTION;
 pub use retry::with_retry;
 pub use segment_catalog::{ApplyOutcome, RemoteSegment, SegmentCatalog, matching_end_offset};
 pub use service::TieredStorage;

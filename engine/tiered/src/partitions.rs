@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_io::{Instant, now};
+use sakia_io::now;
 use sakia_log::Log;
 use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 use sakia_replica::metrics::to_gauge_value;
@@ -32,7 +32,7 @@ impl TieredPartitions {
             has_leader_task: Cell::default(),
             is_downloading: Cell::default(),
             local_retention: Cell::new(LocalRetentionState::new(&partition.config())),
-            last_orphan_scan: Cell::default(),
+            scanned_generation: Cell::default(),
             delayed_segment: Cell::default(),
             gap_free_end: Cell::default(),
             unrepairable_gap: Cell::default(),
@@ -81,8 +81,8 @@ pub(crate) struct TieredPartition {
     /// Whether a task is downloading records because tiered storage was disabled. A partition has at most one.
     pub(crate) is_downloading: Cell<bool>,
     pub(crate) local_retention: Cell<LocalRetentionState>,
-    /// The partition's generation and the time at the end of the last scan for orphaned objects.
-    pub(crate) last_orphan_scan: Cell<Option<(u64, Instant)>>,
+    /// The latest generation of the partition in which a `LeaderTask` has looked for gaps and unfinished segments.
+    pub(crate) scanned_generation: Cell<Option<u64>>,
     /// The base offset of the segment that `remote.copy.lag.*` kept from being copied at the last attempt.
     pub(crate) delayed_segment: Cell<Option<Offset>>,
     /// A generation, and the offset up to which the log was found to have no gap in it.
@@ -202,11 +202,10 @@ impl TieredPartition {
             && catalog.readable().all(|remote| remote.metadata.base >= offset)
     }
 
-    /// Whether this broker leads and has scanned for orphaned objects since its election. By then, the previous
+    /// Whether this broker leads and has scanned the catalog since its election. By then, the previous
     /// leader's late metadata events have arrived.
     pub(crate) fn has_scanned_as_leader(&self) -> bool {
-        self.partition.is_leader()
-            && self.last_orphan_scan.get().is_some_and(|(generation, _)| generation == self.generation())
+        self.partition.is_leader() && self.scanned_generation.get() == Some(self.generation())
     }
 
     /// Computes the partition's remote size and its copy and deletion lag. Only the leader of a tiered topic has them.

@@ -38,7 +38,7 @@ use crate::partitions::{TieredPartition, TieredPartitions};
 use crate::read_ahead::ReadCursors;
 use crate::read_cache::RemoteReadCache;
 use crate::reader::SegmentReader;
-use crate::{RemoteSegment, TieredStorageResources, disabling, expiration, orphan_cleanup};
+use crate::{RemoteSegment, TieredStorageResources, deleted_topics, disabling, expiration};
 
 /// The minimum capacity of one shard's read cache.
 const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 1 << 20;
@@ -132,7 +132,7 @@ impl TieredStorage {
         spawn(TaskPriority::Background, self.clone().run_metadata_consumer()).detach();
         spawn(TaskPriority::Background, self.clone().run_task_scheduler()).detach();
         if self.replicas.id.index() == 0 {
-            spawn(TaskPriority::Background, orphan_cleanup::run_topic_cleanup_loop(self.clone())).detach();
+            spawn(TaskPriority::Background, deleted_topics::run_cleanup_loop(self.clone())).detach();
         }
     }
 

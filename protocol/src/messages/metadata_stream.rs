@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use crate::api::{ApiKey, Request};
-use crate::codec::{Decode, Encode, Reader, WireError, Writer};
+use crate::codec::{Decode, Encode, Reader, Tagged, WireError, Writer};
 
 /// The MetadataStream request.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -64,12 +64,16 @@ pub struct MetadataStreamResponse {
     pub image_index: i64,
     /// Present in all versions.
     pub events: Vec<MetadataEvent>,
+    /// The timelines of the log, if one of them begins after `from_index`.
+    ///
+    /// Present in all versions, tagged field 23070.
+    pub timelines: Bytes,
 }
 
 impl Decode for MetadataStreamResponse {
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError> {
         r.set_form(ApiKey::MetadataStream.form(version)?);
-        let out = Self {
+        let mut out = Self {
             error_code: r.i16()?,
             error_message: r.nullable_string()?,
             controller_epoch: r.i32()?,
@@ -77,8 +81,15 @@ impl Decode for MetadataStreamResponse {
             image: r.nullable_bytes()?,
             image_index: r.i64()?,
             events: r.array(version)?,
+            timelines: Bytes::new(),
         };
-        r.skip_tagged()?;
+        r.tagged(|tag, r| {
+            match tag {
+                23070 => out.timelines = r.bytes()?,
+                _ => return Ok(Tagged::Unknown),
+            }
+            Ok(Tagged::Known)
+        })?;
         Ok(out)
     }
 }
@@ -93,7 +104,12 @@ impl Encode for MetadataStreamResponse {
         w.nullable_bytes(self.image.as_deref())?;
         w.i64(self.image_index);
         w.array(&self.events, version)?;
-        w.no_tagged();
+        w.tagged(|tags| {
+            if self.timelines != Bytes::new() {
+                tags.field(23070, |w| w.bytes(&self.timelines))?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 }

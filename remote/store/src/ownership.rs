@@ -1,5 +1,7 @@
 //! Renews ownership markers, and determines from them whether the objects under a cluster ID can belong to more than
-//! one cluster.
+//! one cluster. The [`log`] decides between the histories of a cluster.
+
+pub mod log;
 
 use std::collections::BTreeSet;
 
@@ -36,6 +38,18 @@ pub async fn exclusive_since_ms(
         times.push(created_ms(store, marker).await?);
     }
     Ok(times.into_iter().min())
+}
+
+/// Returns whether a marker or a record exists, with a GET of one byte.
+///
+/// # Errors
+/// Returns the store's error.
+pub async fn exists(store: &dyn ObjectStore, key: &ObjectKey) -> Result<bool, StoreError> {
+    match store.get(key, 0..1).await {
+        Ok(_) | Err(StoreError::OutOfRange { .. }) => Ok(true),
+        Err(StoreError::NotFound) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Writes an existing marker again, so that a lifecycle rule does not expire it.

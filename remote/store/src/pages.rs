@@ -79,20 +79,6 @@ pub async fn list_dirs(store: &dyn ObjectStore, root: &str) -> Result<BTreeSet<S
     Ok(dirs)
 }
 
-/// Returns whether all objects under `prefix` were written before `cutoff_ms`, according to the bucket's clock.
-///
-/// # Errors
-/// Returns the store's error if a page cannot be listed.
-pub async fn is_older_than(store: &dyn ObjectStore, prefix: &str, cutoff_ms: i64) -> Result<bool, StoreError> {
-    let mut pages = Pages::new(store, prefix);
-    while let Some(page) = pages.next().await? {
-        if page.iter().any(|object| object.modified_ms >= cutoff_ms) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
 /// Returns the current time of the store's clock in milliseconds, by writing, listing and deleting a small object
 /// called `name`.
 ///
@@ -148,16 +134,6 @@ mod tests {
             let found = list_all(&store, "a/").await.expect("listed");
             let bytes: u64 = found.iter().map(|object| object.length).sum();
             assert_eq!((found.len(), bytes, lists()), (2000, 4000, 2));
-            let newest = store
-                .list("a/", None)
-                .await
-                .expect("listed")
-                .objects
-                .last()
-                .expect("listing should not be empty")
-                .modified_ms;
-            assert!(!is_older_than(&store, "a/", newest).await.expect("listed"));
-            assert!(is_older_than(&store, "a/", newest + 1).await.expect("listed"));
             let before = lists();
             assert_eq!(delete_all(&store, "a/").await, Ok(2000));
             assert_eq!(lists(), before + 2);

@@ -18,10 +18,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::WALL_CLOCK_START_MS;
 use sakia_io::{now, sleep};
+use sakia_protocol::ids::Uuid;
 use sakia_remote::bucket_settings::BucketSettings;
 use sakia_remote::cost::{Purpose, StatusClass, StoreCounts, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::DELETE_KEYS_MAX;
+use sakia_remote::owner::OWNERS_DIR;
 use sakia_remote::profile::StoreProfile;
 use sakia_remote::request::{ListedObject, Listing, Put, StoreError};
 use usize_cast::FromUsize;
@@ -87,6 +89,7 @@ pub struct RequestCounts {
 pub struct SimulatedBucket {
     state: Arc<Mutex<State>>,
     ledger: StoreMetrics,
+    ownership_ledger: StoreMetrics,
 }
 
 impl SimulatedBucket {
@@ -96,12 +99,14 @@ impl SimulatedBucket {
     }
 
     pub fn with_profile(seed: u64, profile: StoreProfile) -> Self {
-        Self { state: Arc::new(Mutex::new(State::new(seed, profile))), ledger: StoreMetrics::default() }
+        let state = Arc::new(Mutex::new(State::new(seed, profile)));
+        Self { state, ledger: StoreMetrics::default(), ownership_ledger: StoreMetrics::default() }
     }
 
     /// Creates a client. [`Faults::partitioned_clients`] refers to it by `name`.
     pub fn client(&self, name: &str) -> SimulatedStore {
-        SimulatedStore { bucket: self.clone(), name: Arc::from(name), metrics: StoreMetrics::default() }
+        let name: Arc<str> = name.into();
+        SimulatedStore { bucket: self.clone(), counted_as: name.clone(), name, metrics: StoreMetrics::default() }
     }
 
     pub fn change_faults(&self, change: impl FnOnce(&mut Faults)) {
@@ -110,8 +115,15 @@ impl SimulatedBucket {
 
     /// Returns the bucket's own counts of the requests that it has processed. `sent_bytes` are uploads and
     /// `received_bytes` are downloads.
+    ///
+    /// Like the counts of each client, these exclude the requests to ownership logs, which do not depend on the load.
     pub fn ledger(&self) -> StoreCounts {
         self.ledger.counts()
+    }
+
+    /// Like [`Self::ledger`], for the requests to ownership logs.
+    pub fn ownership_ledger(&self) -> StoreCounts {
+        self.ownership_ledger.counts()
     }
 
     /// Returns the client's peak number of concurrent PUTs since the previous call.
@@ -170,6 +182,8 @@ fn clock_ms() -> i64 {
 pub struct SimulatedStore {
     bucket: SimulatedBucket,
     name: Arc<str>,
+    /// The name under which the bucket counts the requests.
+    counted_as: Arc<str>,
     metrics: StoreMetrics,
 }
 
@@ -177,6 +191,18 @@ impl SimulatedStore {
     /// Makes this client share the request counters of `other`.
     pub fn share_metrics_with(self, other: &Self) -> Self {
         Self { metrics: other.metrics.clone(), ..self }
+    }
+
+    /// Returns the client for a request with this key or prefix.
+    fn for_key(&self, key: &str) -> Self {
+        let store = key.split('/').skip_while(|name| *name != OWNERS_DIR).nth(2);
+        let mut client = self.clone();
+        // A marker has an incarnation in place of the name of the store.
+        if store.is_some_and(|store| !store.is_empty() && Uuid::parse(store).is_none()) {
+            client.bucket.ledger = self.bucket.ownership_ledger.clone();
+            client.counted_as = format!("{} {OWNERS_DIR}", self.name).into();
+        }
+        client
     }
 
     /// Simulates one attempt that transfers `bytes`. `apply` executes the request atomically and produces its result.
@@ -188,12 +214,12 @@ impl SimulatedStore {
     ) -> Result<T, StoreError> {
         let latency = {
             let mut state = self.bucket.lock();
-            let connecting = state.begin(&self.name, verb, now());
+            let connecting = state.begin(&self.counted_as, verb, now());
             connecting + state.draw_latency(verb, bytes)
         };
         let mut open = AttemptGuard { store: &self, verb, class: StatusClass::NoResponse };
         sleep(latency / 2).await;
-        let response = self.bucket.lock().execute(&self.name, verb, now(), apply);
+        let response = self.bucket.lock().execute(&self.name, &self.counted_as, verb, now(), apply);
         let Some(response) = response else {
             sleep(ATTEMPT_TIMEOUT).await;
             return Err(StoreError::timeout(ATTEMPT_TIMEOUT));
@@ -220,13 +246,13 @@ struct AttemptGuard<'a> {
 impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
         self.store.metrics.record_attempt(self.verb, self.class);
-        self.store.bucket.lock().end(&self.store.name, self.verb);
+        self.store.bucket.lock().end(&self.store.counted_as, self.verb);
     }
 }
 
 impl ObjectStore for SimulatedStore {
     fn put(&self, put: Put) -> StoreFuture<()> {
-        let store = self.clone();
+        let store = self.for_key(put.key.as_str());
         Box::pin(async move {
             let length = put.length();
             let ledger = store.bucket.ledger.clone();
@@ -242,7 +268,7 @@ impl ObjectStore for SimulatedStore {
         if range.is_empty() {
             return Box::pin(ready(Ok(Bytes::new())));
         }
-        let store = self.clone();
+        let store = self.for_key(key.as_str());
         let key = key.clone();
         Box::pin(async move {
             let requested = range.end - range.start;
@@ -258,7 +284,8 @@ impl ObjectStore for SimulatedStore {
 
     fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
         assert!(keys.len() <= DELETE_KEYS_MAX, "one delete request has at most {DELETE_KEYS_MAX} keys");
-        Box::pin(self.clone().attempt(Verb::Delete, 0, move |state| {
+        let store = self.for_key(keys.first().map_or("", ObjectKey::as_str));
+        Box::pin(store.attempt(Verb::Delete, 0, move |state| {
             for key in &keys {
                 state.objects.remove(key);
             }
@@ -267,9 +294,10 @@ impl ObjectStore for SimulatedStore {
     }
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
+        let store = self.for_key(prefix);
         let prefix = prefix.to_owned();
         let after = after.cloned();
-        Box::pin(self.clone().attempt(Verb::List, 0, move |state| Ok(state.list(&prefix, after.as_ref()))))
+        Box::pin(store.attempt(Verb::List, 0, move |state| Ok(state.list(&prefix, after.as_ref()))))
     }
 
     fn settings(&self) -> StoreFuture<BucketSettings> {

@@ -4,6 +4,7 @@
 //! alone, so they also work after the cluster that wrote the objects is gone.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,11 +12,13 @@ use clap::{Args, Subcommand};
 use sakia_admin::format;
 use sakia_io::random_u64;
 use sakia_remote::key::normalize_prefix;
+use sakia_remote::owner::record::{HistoryPoint, Owner, parse_takeover_token};
 use sakia_remote::owner::{MARKER_CONTENTS, OWNERS_DIR, marker_key, parse_marker_name};
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::open::OpenedStore;
+use sakia_store::ownership::log::OwnershipLog;
 use sakia_store::pages::{Pages, clock_ms, delete_all};
 use sakia_tiered::with_retry;
 use serde_json::json;
@@ -27,7 +30,8 @@ use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 use crate::store::{block_on_shard, open};
 
-/// A directory with a newer object may be in use. Running brokers rewrite their WAL labels every hour.
+/// A directory may be in use if it or its cluster's ownership log is newer. Running brokers rewrite that log and their
+/// WAL labels every hour.
 const IN_USE_WITHIN: Duration = Duration::from_hours(2);
 
 const LIST_EXAMPLES: &str = "\
@@ -60,12 +64,12 @@ pub enum StoreCommand {
     /// Delete a directory that another cluster or an earlier incarnation has left behind
     #[command(after_help = DELETE_EXAMPLES)]
     Delete(DeleteArgs),
-    /// Make a location one of a cluster's stores, by writing the ownership marker that its brokers look for
+    /// Give a location to a cluster whose brokers log that it does not belong to them
     #[command(after_help = CLAIM_EXAMPLES)]
     Claim {
-        /// URL of the new location
+        /// URL of the location
         url: String,
-        /// The marker, as brokers log it when they do not find it
+        /// The marker that the brokers log
         marker: String,
         #[command(flatten)]
         output: OutputArgs,
@@ -82,7 +86,7 @@ pub struct DeleteArgs {
     /// Only count the objects
     #[arg(long)]
     dry_run: bool,
-    /// Delete even ownership markers, or a directory that was written in the last two hours
+    /// Delete even ownership markers, or a directory of a cluster that was running in the last two hours
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -113,13 +117,13 @@ pub(crate) fn run(command: StoreCommand) -> Result<(), CliError> {
     match command {
         StoreCommand::List { url, output } => list(&url, &output),
         StoreCommand::Delete(args) => delete(&args),
-        StoreCommand::Claim { url, marker, output } => claim(&url, marker, &output),
+        StoreCommand::Claim { url, marker, output } => claim(&url, &marker, &output),
     }
 }
 
 fn list(url: &str, output: &OutputArgs) -> Result<(), CliError> {
     let progress = Progress::new(output.format(), "listing objects", Unit::Items, None);
-    let found = with_store(url, async move |store, root| survey(store, &root, "", progress).await)?;
+    let found = with_store(url, async move |store, root| survey(&*store, &root, "", progress).await)?;
     let entry = |(name, usage): (&String, &Usage)| {
         let cluster = found.cluster_of(name);
         let Usage { objects, bytes, newest_ms } = usage;
@@ -142,7 +146,7 @@ fn delete(args: &DeleteArgs) -> Result<(), CliError> {
     }
     let within = dir.clone();
     let progress = Progress::new(output.format(), "listing objects", Unit::Items, None);
-    let found = with_store(url, async move |store, root| survey(store, &root, &within, progress).await)?;
+    let found = with_store(url, async move |store, root| survey(&*store, &root, &within, progress).await)?;
     let Some(usage) = found.dirs.values().next() else {
         return Err(CliError::failed(format!("{url} has no objects in {dir}")));
     };
@@ -162,35 +166,68 @@ fn delete(args: &DeleteArgs) -> Result<(), CliError> {
             "{dir} was written in the last two hours, so a running cluster may need it; --force deletes it anyway"
         )));
     }
+    // Tiered segments and the backups of compacted topics stay unchanged for as long as their topics are idle.
+    let cluster_id = dir.strip_prefix("backups/").unwrap_or(&dir).split('/').next().unwrap_or_default().to_owned();
+    let owners = format!("{OWNERS_DIR}/{cluster_id}/");
+    let progress = Progress::new(output.format(), "listing objects", Unit::Items, None);
+    let owners = with_store(url, async move |store, root| survey(&*store, &root, &owners, progress).await)?;
+    if owners.dirs.values().any(|usage| owners.age(usage) < IN_USE_WITHIN) && !force {
+        return Err(CliError::failed(format!(
+            "{dir} belongs to cluster {cluster_id}, which was running in the last two hours; --force deletes it anyway"
+        )));
+    }
     confirm.confirm(&format!("Delete {summary}?"))?;
     let progress = Progress::new(output.format(), &format!("deleting {summary}"), Unit::None, None);
     with_store(url, async move |store, root| {
-        with_retry(async || delete_all(store, &format!("{root}{dir}")).await).await
+        with_retry(async || delete_all(&*store, &format!("{root}{dir}")).await).await
     })?;
     drop(progress);
     print(output.format(), &value, || format!("deleted {summary}\n"))
 }
 
-fn claim(url: &str, marker: String, output: &OutputArgs) -> Result<(), CliError> {
-    let Some((cluster_id, _)) = parse_marker_name(&marker) else {
+fn claim(url: &str, marker: &str, output: &OutputArgs) -> Result<(), CliError> {
+    let cluster_id = if let Some((cluster_id, _)) = parse_marker_name(marker) {
+        let marker = marker.to_owned();
+        with_store(url, async move |store, root| {
+            let parts = vec![Bytes::from_static(MARKER_CONTENTS)];
+            store.put(Put { key: marker_key(&root, &marker), parts, create_only: CreateOnly::No }).await
+        })?;
+        cluster_id
+    } else if let Some((cluster_id, store_name, point)) = parse_takeover_token(marker) {
+        let _progress = Progress::new(output.format(), "checking that no cluster uses the store", Unit::None, None);
+        take_over(url, cluster_id.to_owned(), store_name.to_owned(), point)?;
+        cluster_id
+    } else {
         return Err(CliError::invalid(format!("{marker:?} is not an ownership marker; copy it from a broker's log")));
     };
-    let done = format!("{url} now belongs to cluster {cluster_id}\n");
     let value = json!({ "url": url, "cluster": cluster_id });
-    with_store(url, async move |store, root| {
-        let parts = vec![Bytes::from_static(MARKER_CONTENTS)];
-        store.put(Put { key: marker_key(&root, &marker), parts, create_only: CreateOnly::No }).await
+    print(output.format(), &value, || format!("{url} now belongs to cluster {cluster_id}\n"))
+}
+
+/// Passes a store from one history of a cluster to the one that contains `point`.
+fn take_over(url: &str, cluster_id: String, store_name: String, point: HistoryPoint) -> Result<(), CliError> {
+    let is_passed = with_store(url, async move |store, root| {
+        let log = OwnershipLog::new(store, &root, &cluster_id, &store_name);
+        let Some(latest) = with_retry(async || log.read().await).await? else { return Ok(None) };
+        match with_retry(async || log.wait_until_vacant(latest.clone()).await).await? {
+            Some(vacant) => with_retry(async || log.pass_to(&vacant, Owner::Successor(point)).await).await.map(Some),
+            None => Ok(Some(false)),
+        }
     })?;
-    print(output.format(), &value, || done)
+    match is_passed {
+        Some(true) => Ok(()),
+        Some(false) => Err(CliError::failed(format!("a running cluster owns {url}; stop all its nodes first"))),
+        None => Err(CliError::invalid(format!("{url} is not the store for which the brokers have logged this marker"))),
+    }
 }
 
 /// Opens the store and calls `work` with it and with its normalized prefix.
 fn with_store<T: Send + 'static>(
     url: &str,
-    work: impl AsyncFnOnce(&dyn ObjectStore, String) -> Result<T, StoreError> + Send + 'static,
+    work: impl AsyncFnOnce(Rc<dyn ObjectStore>, String) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, CliError> {
     let OpenedStore { store, prefix, .. } = open(url)?;
-    let result = block_on_shard(move || async move { work(&store, normalize_prefix(&prefix)).await })?;
+    let result = block_on_shard(move || async move { work(Rc::new(store), normalize_prefix(&prefix)).await })?;
     result.map_err(|error| CliError::failed(format!("{url}: {error}")))
 }
 

@@ -58,7 +58,10 @@ pub(crate) enum Part {
 const FILE_PREFIXES: &[(Part, &[&str])] = &[
     (Part::Protocol, &["protocol_", "differential", "sasl_differential", "large_batches", "unauthenticated_peers"]),
     (Part::Clients, &["client_", "app_"]),
-    (Part::Stores, &["fault_bucket_outage", "fault_remote_wal", "fault_tiered_storage", "object_stores"]),
+    (
+        Part::Stores,
+        &["fault_bucket_outage", "fault_remote_wal", "fault_tiered_storage", "object_stores", "store_ownership"],
+    ),
     (Part::Faults, &["fault_"]),
     (Part::Tools, &["bench", "cli_", "console", "cost", "monitoring", "packages"]),
     (Part::Upgrade, &["upgrade"]),

@@ -15,13 +15,13 @@ use sakia_network::request_memory::RequestMemory;
 use sakia_replica::cluster;
 use sakia_replica::cluster::messages::ControlMessage;
 use sakia_replica::cluster::placement::HandoffLock;
-use sakia_replica::cluster::stores::{MonitoredStore, StoreMonitor};
+use sakia_replica::cluster::stores::{FencedStore, MonitoredStore, StoreMonitor};
 use sakia_replica::cluster::{ClusterParams, pause_and_drain};
 use sakia_replica::placement::ShardId;
 use sakia_replica::shard::ReplicationQuotas;
 use sakia_replica::shard::bucket_state::BucketState;
 use sakia_security::quota::QuotaManager;
-use sakia_tiered::TieredStorageResources;
+use sakia_tiered::{TieredStorageResources, TieredStoreFactory};
 use sakia_wal::backup::BackupStoreFactory;
 use sakia_wal::combiner::CombinerArgs;
 use sakia_wal::messages::CombinerMessage;
@@ -35,7 +35,7 @@ use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::ShardStart;
 use crate::server::status::{BrokerPhase, BrokerStatus};
 use crate::server::threads::{self, halt, stop_combiner, stop_shards};
-use crate::server::{BrokerStart, Process, SHUTDOWN_TIMEOUT, socket_address, start_monitoring};
+use crate::server::{BrokerStart, Process, SHUTDOWN_TIMEOUT, StoreFactory, socket_address, start_monitoring};
 
 /// Runs the broker until the process is stopped or a fatal error occurs.
 pub(super) async fn run_broker(start: BrokerStart, process: Process) -> Result<(), ServerError> {
@@ -78,12 +78,18 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
 
     let mut monitored = store.as_ref().map_or_else(Vec::new, |open| MonitoredStore::wal(&config, &open(), &prefix));
     let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();
+    let store = store.map(|open| -> StoreFactory {
+        let handles = buckets.clone();
+        Arc::new(move || open().into_iter().zip(&handles).map(|(store, it)| FencedStore::wrap(store, it)).collect())
+    });
     let wal = if config.wal.enabled { store.as_ref() } else { None };
     let mut tiered_backup = None;
     let wal_backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), &prefix));
-    let tier = tier.map(|factory| {
-        let store = MonitoredStore::tiered(&config, &*(factory.open)(), &factory.prefix);
+    let tier = tier.map(|TieredStoreFactory { open, prefix }| {
+        let store = MonitoredStore::tiered(&config, &*open(), &prefix);
         let handle = store.handle.clone();
+        let fence = handle.clone();
+        let factory = TieredStoreFactory { open: Arc::new(move || FencedStore::wrap(open(), &fence)), prefix };
         monitored.push(store);
         tiered_backup = Some(BackupStoreFactory::for_tiered_storage(factory.clone(), handle.clone()));
         TieredStorageResources::new(factory, handle, &config.tiered_storage, metrics.tiered_storage.clone())

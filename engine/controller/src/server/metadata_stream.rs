@@ -82,7 +82,9 @@ pub(super) async fn handle(
     }
     let image = controller.image();
     let commit = image.index;
-    let base = MetadataStreamResponse { controller_epoch: image.controller_epoch.get(), ..Default::default() };
+    let timelines = controller.timelines_after(from).unwrap_or_default().into();
+    let base =
+        MetadataStreamResponse { controller_epoch: image.controller_epoch.get(), timelines, ..Default::default() };
     Ok(match from.and_then(|from| controller.events_after(from)) {
         Some(events) => {
             let (events, last_index) = encode_events(&events, commit);

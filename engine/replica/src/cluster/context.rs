@@ -9,8 +9,9 @@ use std::time::Duration;
 use sakia_config::{BrokerConfig, DynamicBrokerConfig};
 use sakia_io::{Instant, Sender, now, sleep, timeout};
 use sakia_metadata::Image;
+use sakia_metadata::timeline::Timelines;
 use sakia_network::node_security::NodeSecurity;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 
 use super::controller_client::ControllerClient;
 use super::error::FatalError;
@@ -42,6 +43,10 @@ pub(super) struct ClusterContext {
     pub(super) registration: Cell<Registration>,
     /// The latest metadata image, which can be ahead of the shards. Only the metadata listener changes it.
     pub(super) image: Rc<RefCell<Image>>,
+    /// The timelines of the metadata log, which can be ahead of `image`. Only the metadata listener changes them.
+    pub(super) timelines: RefCell<Timelines>,
+    /// The index of the latest change to `image`, not counting the stream floors, which move all the time under load.
+    pub(super) last_change_index: Cell<Option<MetadataIndex>>,
     pub(super) handoff_lock: HandoffLock,
     pub(super) shards: Arc<[Sender<ClusterUpdate>]>,
     /// The metadata index that each shard has applied, or a negative value before its first image.
@@ -69,6 +74,11 @@ impl ClusterContext {
     /// Returns the current broker epoch, or `None` while the broker is not registered.
     pub(super) fn broker_epoch(&self) -> Option<BrokerEpoch> {
         self.registration.get().epoch()
+    }
+
+    /// Returns the timeline that the image has reached, or `None` if the active controller keeps no timelines.
+    pub(super) fn timeline(&self) -> Option<Uuid> {
+        self.timelines.borrow().id_of(self.image.borrow().controller_epoch)
     }
 
     /// Returns the highest metadata index that every shard has applied.

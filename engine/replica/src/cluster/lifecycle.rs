@@ -81,8 +81,9 @@ enum HeartbeatExit {
     EpochRetired,
     /// An operator has unregistered the broker.
     Unregistered,
-    /// The registration is still valid, but has to be repeated to advertise different features.
-    FeaturesChanged,
+    /// The registration is still valid, but has to be repeated to advertise different features or to request a new
+    /// cluster incarnation.
+    RegistrationChanged,
 }
 
 struct HeartbeatState {
@@ -126,6 +127,8 @@ pub(super) struct BrokerLifecycle {
     unfenced_at: Cell<Option<Instant>>,
     /// The broker epoch and URL of each ownership marker that this broker has written. Heartbeats propose them.
     store_claims: RefCell<BTreeMap<StoreId, (BrokerEpoch, String)>>,
+    /// Whether the next registration makes the controller begin a new cluster incarnation.
+    needs_new_incarnation: Cell<bool>,
     /// Interrupts the registration and heartbeat loops when the broker has something new to send, or fails.
     state_changed: Notify,
     /// Wakes the metadata listener.
@@ -149,6 +152,7 @@ impl BrokerLifecycle {
             is_heartbeat_failing: Cell::new(false),
             unfenced_at: Cell::new(None),
             store_claims: RefCell::default(),
+            needs_new_incarnation: Cell::new(false),
             state_changed: Notify::default(),
             registered: Notify::default(),
             renewal_requested: Notify::default(),
@@ -260,6 +264,22 @@ impl BrokerLifecycle {
         self.state_changed.notify();
     }
 
+    /// Reports to the controller that its metadata log is an older copy. It then begins a new cluster incarnation, which
+    /// ends this process (R13).
+    pub(super) fn request_new_incarnation(&self) {
+        self.needs_new_incarnation.set(true);
+        self.state_changed.notify();
+    }
+
+    /// Returns whether the process that had `epoch` ran on these very log directories, and has therefore ended. A copy
+    /// of the directories of a running process cannot show that.
+    pub(super) fn has_succeeded(&self, epoch: BrokerEpoch) -> bool {
+        if let Some(stopped) = self.params.previous_broker_epoch {
+            return stopped == epoch;
+        }
+        self.context.log_dirs.all().iter().any(|dir| dir.at_startup.intact_since.is_some_and(|since| since <= epoch))
+    }
+
     /// Waits until the broker is registered and returns its epoch. Only one task may wait at a time.
     pub(super) async fn wait_until_registered(&self) -> BrokerEpoch {
         loop {
@@ -324,7 +344,7 @@ impl BrokerLifecycle {
                     self.update_registration(|registration| registration.on_retired(epoch, incarnation));
                     self.retired.notify();
                 }
-                HeartbeatExit::FeaturesChanged => {}
+                HeartbeatExit::RegistrationChanged => {}
             }
         }
         info!(%broker, "skipping controlled shutdown because the broker is still registering");
@@ -382,6 +402,7 @@ impl BrokerLifecycle {
                             %broker, %epoch, incarnation = %request.incarnation_id,
                             "registered broker with the controller"
                         );
+                        self.needs_new_incarnation.set(false);
                         return Some(epoch);
                     }
                     code => self.on_registration_rejected(code),
@@ -497,6 +518,10 @@ impl BrokerLifecycle {
     /// image arrives, they come from the checkpoints in the log directories.
     fn latest_metadata_position(&self) -> (Uuid, Option<MetadataIndex>) {
         let image = self.context.image.borrow();
+        if self.needs_new_incarnation.get() {
+            // How far the other history has come is unknown, but it is beyond the end of this log.
+            return (image.incarnation, Some(MetadataIndex::new(i64::MAX)));
+        }
         if !image.cluster_id.is_empty() {
             return (image.incarnation, Some(image.index));
         }
@@ -526,10 +551,9 @@ impl BrokerLifecycle {
                 self.state_changed.wait().await;
                 continue;
             }
-            if self.params.store_capabilities.level() != self.advertised_capability_level.get()
-                && !self.wants_shutdown()
-            {
-                return HeartbeatExit::FeaturesChanged;
+            let has_other_features = self.params.store_capabilities.level() != self.advertised_capability_level.get();
+            if (has_other_features || self.needs_new_incarnation.get()) && !self.wants_shutdown() {
+                return HeartbeatExit::RegistrationChanged;
             }
             let sent_at = now();
             if self.is_stopping()

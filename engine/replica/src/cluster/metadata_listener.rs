@@ -21,6 +21,7 @@ use sakia_log::checkpoint::{LogDirRole, MetaProperties};
 use sakia_metadata::image::PartitionImage;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::binary::decode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex};
 use sakia_protocol::messages::metadata_stream::{MetadataEvent, MetadataStreamRequest, MetadataStreamResponse};
 use tracing::{debug, info, warn};
@@ -162,6 +163,9 @@ impl MetadataListener {
             return Err(MetadataFetchError::StaleControllerEpoch);
         }
         self.controller_epoch = controller_epoch;
+        if !response.timelines.is_empty() {
+            self.context.timelines.replace(decode(&response.timelines).map_err(FatalError::UndecodableMetadata)?);
+        }
         if let Some(bytes) = &response.image {
             let image = Image::decode(bytes).map_err(FatalError::UndecodableMetadata)?;
             self.replace_image(image, epoch).await?;
@@ -247,6 +251,7 @@ impl MetadataListener {
         self.check_cluster_identity(&image, epoch).await?;
         self.check_not_taken_over(&image, epoch)?;
         *self.context.image.borrow_mut() = image;
+        self.context.last_change_index.set(Some(received));
         self.is_image_published = false;
         Ok(self.publish_image(epoch).await?)
     }
@@ -360,6 +365,9 @@ impl MetadataListener {
                 image.apply(index, event);
             }
             image.advance(index);
+        }
+        if events.iter().any(|event| !matches!(event, Event::StreamFloorSet(_))) {
+            self.context.last_change_index.set(Some(index));
         }
         self.check_not_taken_over(&self.context.image.borrow(), epoch)?;
         if !self.is_image_published {

@@ -136,6 +136,8 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         cluster_id: RefCell::new(params.cluster_id),
         registration: Cell::new(Registration::new(Uuid::from_bytes(random_bytes()))),
         image: params.image,
+        timelines: RefCell::default(),
+        last_change_index: Cell::new(None),
         handoff_lock: params.handoff_lock,
         shards: params.shards,
         applied_indexes: params.applied_indexes,

@@ -61,7 +61,7 @@ async fn serve(context: Rc<ClusterContext>, mut requests: Receiver<ProducerIdSen
     }
 }
 
-async fn allocate_block(context: &ClusterContext) -> Option<Range<i64>> {
+pub(super) async fn allocate_block(context: &ClusterContext) -> Option<Range<i64>> {
     let broker_epoch = context.broker_epoch()?.get();
     let request = AllocateProducerIdsRequest { broker_id: context.broker_id().get(), broker_epoch };
     match context.controller.call(Channel::Internal, &request, 0, ALLOCATE_TIMEOUT).await {

@@ -18,6 +18,7 @@ use crate::harness::{HOUR, MINUTE};
 use crate::tests::log::recovery::{
     copy_dir, crash_everything, remove_metadata_seen, start_everything, swap_controller_dir, write_some,
 };
+use crate::tests::object_ack::restore::second_owners::take_over_stores;
 
 /// Covers several rounds of label renewal and scanning, which run every two seconds.
 const SEVERAL_SCANS: Duration = Duration::from_secs(10);
@@ -62,6 +63,7 @@ fn label_from_before_controller_restore_is_renewed_while_it_is_needed() {
     crash_everything(&mut cluster);
     swap_controller_dir(&cluster, "/new", "/old");
     start_everything(&mut cluster);
+    assert!(take_over_stores(&mut cluster));
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0), ("ledger".to_owned(), 0)]);
     for topic in ["orders", "ledger"] {
         write_some(&cluster, topic);

@@ -14,6 +14,7 @@ use crate::harness::MINUTE;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR, object_key};
 use crate::harness::trace;
+use crate::tests::object_ack::restore::second_owners::take_over_stores;
 use crate::tests::wal::wal_metadata;
 use crate::workloads::consumer::{Consumer, FetchSource};
 use crate::workloads::producer::{self, Workload};
@@ -354,6 +355,7 @@ pub fn controller_restore_from_old_backup_keeps_directories() {
             "a stale metadata image must not remove directories"
         );
     }
+    assert!(take_over_stores(&mut cluster));
     write_some(&cluster, "early");
     assert_eq!(before.len(), 1);
     let after = incarnation(&cluster, leader);
@@ -403,6 +405,7 @@ fn running_brokers_exit_on_controller_restore_and_keep_directories() {
     for number in [0, 1] {
         assert_eq!(list_log_dir(&cluster, number, "late"), ["late-0"]);
     }
+    assert!(take_over_stores(&mut cluster));
     write_some(&cluster, "early");
     assert_eq!(incarnation(&cluster, leader).len(), 2, "object keys must not be reused");
 }

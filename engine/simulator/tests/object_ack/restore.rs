@@ -1,6 +1,7 @@
 //! Backups, and restoring a cluster from its buckets after every disk of every node was lost.
 
 mod compacted;
+pub mod second_owners;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -50,6 +51,8 @@ const CONFIGS: &[(&str, &str)] = &[
     ("remote.log.metadata.topic.replication.factor", "2"),
     ("log.retention.check.interval.ms", "500"),
 ];
+
+type RestoreResult = Result<(RestoreOutcome, RestoreReport), RestoreError>;
 
 /// A cluster that writes backups, and the producers whose acknowledgements are checked after a restore.
 struct Fixture {
@@ -137,7 +140,18 @@ impl Fixture {
         controller: usize,
         limit: Duration,
         adjust: impl FnOnce(&mut RestoreOptions),
-    ) -> Option<Result<(RestoreOutcome, RestoreReport), RestoreError>> {
+    ) -> Option<RestoreResult> {
+        let restoring = self.spawn_restore(controller, limit, adjust);
+        self.cluster.world.run_until(2 * limit, |_| restoring.is_done()).expect("the restore has a time limit");
+        restoring.take().flatten()
+    }
+
+    fn spawn_restore(
+        &self,
+        controller: usize,
+        limit: Duration,
+        adjust: impl FnOnce(&mut RestoreOptions),
+    ) -> Client<Option<RestoreResult>> {
         let node = &self.controllers()[controller];
         let mut options = RestoreOptions {
             config: node.config(),
@@ -145,6 +159,7 @@ impl Fixture {
             incarnation: None,
             brokers: Vec::new(),
             accepts_loss: true,
+            is_rehearsal: false,
             is_dry_run: false,
         };
         adjust(&mut options);
@@ -156,7 +171,7 @@ impl Fixture {
             self.cluster.buckets.iter().filter(|_| options.config.wal.enabled).map(|bucket| locate(bucket, "wal"));
         let buckets = RestoreBuckets { wal: wal.collect(), tiered: Some(locate(&self.cluster.tier, "tier")) };
         let restoring = async move { timeout(limit, restore(&buckets, &options)).await.ok() };
-        self.cluster.world.block_on(&node.machine, 2 * limit, restoring).expect("the restore has a time limit")
+        self.cluster.world.spawn_client(&node.machine, restoring)
     }
 
     fn restore_error(&self, adjust: impl FnOnce(&mut RestoreOptions)) -> RestoreError {
@@ -747,23 +762,31 @@ fn missing_or_corrupt_wal_object_needs_the_operator_to_accept_the_loss() {
 }
 
 #[test]
-fn topic_with_replica_acks_needs_every_run_to_accept_the_loss() {
+fn expected_loss_of_a_topic_with_replica_acks_is_reported_and_needs_no_acceptance() {
     let mut fixture = Fixture::new(8, ClusterSpec::default());
     fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
     fixture.add_topic("local", 2, &[&[("remote.wal.storage.enable", "false")]]);
     fixture.cluster.world.run_for(3 * SECOND);
     fixture.lose_everything();
-    let assert_stops = |is_dry_run| {
+    let before = fixture.bucket_contents();
+    for (is_dry_run, expected) in [(true, RestoreOutcome::DryRun), (false, RestoreOutcome::Restored)] {
+        assert_eq!(fixture.bucket_contents(), before);
         let adjust = |options: &mut RestoreOptions| (options.accepts_loss, options.is_dry_run) = (false, is_dry_run);
         let (outcome, report) = fixture.try_restore(0, MINUTE, adjust).unwrap().unwrap();
         let loss = TopicLoss { topic: "local", recovered: 0, lost: 0, may_have_lost_later_records: true };
-        assert_eq!((outcome, report.losses().collect()), (RestoreOutcome::LossNotAccepted, vec![loss]));
-    };
-    assert_stops(true);
-    assert_stops(false);
+        assert_eq!((outcome, report.losses().collect()), (expected, vec![loss]));
+    }
+}
+
+#[test]
+fn accepted_loss_does_not_cover_a_mistyped_tiered_storage() {
+    let mut fixture = Fixture::new(8, ClusterSpec::default());
+    fixture.add_topic("orders", 2, &[TIERED_TOPIC_CONFIGS]);
+    fixture.cluster.world.run_for(3 * SECOND);
+    fixture.lose_everything();
+    fixture.cluster.tier = sakia_store::SimulatedBucket::new(1);
+    assert!(matches!(fixture.restore_error(|it| it.accepts_loss = true), RestoreError::ForeignTieredStorage { .. }));
     assert_eq!(fixture.keys("/plans/"), []);
-    fixture.restore_controllers(|_| {});
-    assert_stops(false);
 }
 
 #[test]

@@ -16,7 +16,6 @@ use sakia_protocol::list_offsets::{
 };
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::{StatusClass, Verb};
-use sakia_remote::owner::{decode_renewed_marker, encode_renewed_marker};
 use sakia_remote::tiered::event::{PartitionDeleteState, decode};
 use sakia_remote::tiered::{RemoteLogEvent, TIER_METADATA_TOPIC};
 use sakia_store::simulated::Availability;
@@ -493,7 +492,7 @@ fn retention_counts_both_tiers_and_topic_deletion_removes_remote_segments() {
 }
 
 #[test]
-fn segments_of_topic_deleted_without_leader_are_removed_after_grace_period() {
+fn segments_of_topic_deleted_without_leader_are_removed_by_another_broker() {
     let mut fixture = Fixture::with_replicas(1, 3, 1, &[], &[]);
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
@@ -501,12 +500,6 @@ fn segments_of_topic_deleted_without_leader_are_removed_after_grace_period() {
     fixture.cluster.crash_broker(leader, Crash::Kill);
     fixture.delete_topic();
     fixture.cluster.start_broker(leader);
-    fixture.cluster.world.run_for(10 * SECOND);
-    assert!(!fixture.cluster.tiered_objects().is_empty(), "segments must be kept in case the controller lost metadata");
-    fixture.cluster.tier.age(Duration::from_hours(8 * 24));
-    // The first broker scans for orphaned objects at startup.
-    fixture.cluster.crash_broker(0, Crash::Kill);
-    fixture.cluster.start_broker(0);
     fixture.wait_until_empty();
     fixture.cluster.world.run_for(SECOND);
     for node in &fixture.cluster.brokers {
@@ -618,7 +611,7 @@ fn timestamp_lookup_is_charged_to_client_and_follower_bootstrap_to_broker() {
 }
 
 #[test]
-fn orphaned_objects_are_deleted_by_object_store_age() {
+fn objects_that_the_metadata_does_not_mention_are_kept_at_any_age() {
     let mut fixture = Fixture::new(1, 2, &[("retention.ms", "-1")]);
     fixture.wait_for_local_start(100);
     let of_segment = fixture.cluster.tiered_objects().into_iter().next().expect("a segment should have been tiered");
@@ -632,40 +625,17 @@ fn orphaned_objects_are_deleted_by_object_store_age() {
     let putting = async move { keys.iter().for_each(|key| store.overwrite(key, Bytes::from_static(b"left"))) };
     fixture.cluster.run_client(MINUTE, putting).expect("task should complete immediately");
     let orphans_exist = |fixture: &Fixture| [&late, &gone].map(|key| fixture.cluster.tier.object(key).is_some());
-    fixture.cluster.world.run_for(10 * SECOND);
-    assert_eq!(
-        orphans_exist(&fixture),
-        [true, true],
-        "recent objects may belong to a running copy or to a topic that the controller lost"
-    );
-    // Restarting both brokers triggers the scans that run on becoming leader and at startup.
-    let rescan = |fixture: &mut Fixture| {
-        for broker in 0..2 {
-            fixture.cluster.crash_broker(broker, Crash::Kill);
-            fixture.cluster.world.run_for(3 * SECOND);
-            fixture.cluster.start_broker(broker);
-            checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
-        }
-        fixture.cluster.world.run_for(10 * SECOND);
-        orphans_exist(fixture)
-    };
     fixture.cluster.stop_clients(&fixture.history);
-    for node in &fixture.cluster.brokers {
-        node.machine.clock().jump_ms(8 * 24 * 3_600_000);
+    fixture.cluster.advance_clocks(Duration::from_hours(30 * 24));
+    for broker in 0..2 {
+        fixture.cluster.crash_broker(broker, Crash::Kill);
+        fixture.cluster.world.run_for(3 * SECOND);
+        fixture.cluster.start_broker(broker);
+        checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
     }
-    assert_eq!(rescan(&mut fixture), [true, true], "broker clocks alone must not expire objects");
-    let tier = fixture.cluster.tier.clone();
-    let aging = async move {
-        // The jump of the clocks has renewed the ownership marker, whose contents now hold the time of the claim.
-        for key in tier.keys() {
-            if let Some(created_ms) = tier.object(&key).and_then(|contents| decode_renewed_marker(&contents)) {
-                tier.overwrite(&key, encode_renewed_marker(created_ms - 8 * 24 * 3_600_000));
-            }
-        }
-        tier.age(Duration::from_hours(8 * 24));
-    };
-    fixture.cluster.run_client(MINUTE, aging).expect("this does not wait");
-    assert_eq!(rescan(&mut fixture), [false, false]);
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!(orphans_exist(&fixture), [true, true]);
+    [&late, &gone].into_iter().for_each(|key| fixture.cluster.tier.remove(key));
     fixture.finish();
 }
 

@@ -29,7 +29,8 @@ fn fill(fixture: &Fixture, count: usize) {
 
 fn last_stable_offset(fixture: &Fixture) -> i64 {
     fixture.cluster.with_client("reader", async move |kafka| {
-        kafka.refresh(&["cold"]).await.expect("request should succeed");
+        // Each attempt asks the next broker, and one of them is down.
+        while kafka.refresh(&["cold"]).await.is_err() {}
         kafka
             .offset_with_isolation("cold", 0, LATEST, IsolationLevel::ReadCommitted)
             .await

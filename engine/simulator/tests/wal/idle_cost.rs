@@ -7,6 +7,7 @@ use bytes::Bytes;
 use sakia_io::sleep;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_remote::cost::{StoreCounts, Verb};
+use sakia_store::ownership::log::CHECK_INTERVAL;
 
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
@@ -97,7 +98,12 @@ fn idle_cluster_stops_polling_the_bucket() {
     let cluster = start(1, &[("remote.wal.ack", "object")]);
     // Collectors list every ten minutes at first, but skip the pass after 30 minutes.
     cluster.world.run_for(22 * MINUTE);
+    let before = cluster.bucket.ownership_ledger();
     assert_eq!(measure(&cluster, 15 * MINUTE), StoreCounts::default());
+    // Only one of the brokers watches the ownership log.
+    let watching = cluster.bucket.ownership_ledger().since(&before);
+    let [all, gets] = [Verb::ALL.map(|verb| watching.attempts(verb)).iter().sum(), watching.attempts(Verb::Get)];
+    assert!(all == gets && gets <= (15 * MINUTE).as_secs() / CHECK_INTERVAL.as_secs(), "{watching:?}");
     assert!(count_objects(&cluster, "/gapless/") > 0);
 }
 

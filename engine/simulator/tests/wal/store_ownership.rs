@@ -107,7 +107,9 @@ fn added_bucket_is_claimed_and_swapped_buckets_are_noticed() {
     });
     test.assert_writes_resume(HANDOVER_BOUND);
     test.cluster.world.run_for(SECOND);
-    assert_eq!((keys_under(&test.cluster.buckets[1], "wal/owners/").len(), test.cluster.metric(FOREIGN, "")), (1, 0));
+    let markers = keys_under(&test.cluster.buckets[1], "wal/owners/");
+    let markers = markers.iter().filter(|key| key.as_str().contains("/wal1-"));
+    assert_eq!((markers.count(), test.cluster.metric(FOREIGN, "")), (1, 0));
 
     restart_brokers(&mut test.cluster, |cluster| cluster.buckets.reverse());
     test.cluster.world.run_for(5 * SECOND);
@@ -179,10 +181,7 @@ fn new_cluster_with_the_same_cluster_id_keeps_the_remote_segments_of_the_old_one
         write_object(cluster, &cluster.tier, key, bytes.clone().expect("the key was listed"));
     }
     cluster.tier.age(Duration::from_hours(30 * 24));
-    let messages = trace::capture_warnings(|| {
-        restart_brokers(cluster, |_| {});
-        cluster.world.run_for(10 * SECOND);
-    });
-    assert!(messages.iter().any(|(_, line)| line.contains("same cluster ID")), "{messages:?}");
+    restart_brokers(cluster, |_| {});
+    cluster.world.run_for(10 * SECOND);
     assert_eq!(cluster.tiered_objects().len(), old.iter().filter(|(_, key)| !is_bookkeeping(key)).count());
 }

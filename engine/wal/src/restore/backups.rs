@@ -15,6 +15,7 @@ use sakia_store::corruption::CorruptionCheck;
 use sakia_store::pages::Pages;
 use sakia_tiered::with_retry;
 
+use super::ownership::last_owner;
 use super::seed::Seed;
 use super::{BucketLocation, RestoreBuckets, RestoreError, RestoreOptions, RestoreReport};
 use crate::backup::BackupKeySpace;
@@ -53,8 +54,8 @@ struct Candidate {
     warnings: Vec<String>,
 }
 
-/// Selects the incarnation to restore. Without options there must be only one, apart from those that were restored
-/// before.
+/// Selects the incarnation to restore. Without options there must be only one cluster ID. Of its incarnations that
+/// were not restored before, the last owner of the buckets is selected.
 pub(super) async fn select(buckets: &RestoreBuckets, options: &RestoreOptions) -> Result<Source, RestoreError> {
     let locations = buckets.with_backups();
     let prefix = locations.first().map_or("", |location| &location.prefix);
@@ -62,7 +63,11 @@ pub(super) async fn select(buckets: &RestoreBuckets, options: &RestoreOptions) -
     for (cluster_id, incarnation) in list_incarnations(locations).await? {
         let space = BackupKeySpace::new(prefix, &cluster_id, incarnation);
         let mut warnings = Vec::new();
-        let newest = read_newest(&list_backups(locations, &space.metadata_prefix()).await?, &mut warnings).await?;
+        let is_other_cluster = options.cluster_id.iter().chain(&options.config.cluster_id).any(|id| *id != cluster_id);
+        let newest = match read_newest(&list_backups(locations, &space.metadata_prefix()).await?, &mut warnings).await {
+            Err(RestoreError::LaterRelease { .. }) if is_other_cluster => continue,
+            newest => newest?,
+        };
         if newest.is_some() || !warnings.is_empty() {
             candidates.push(Candidate { cluster_id, incarnation, space, newest, warnings });
         }
@@ -75,7 +80,15 @@ pub(super) async fn select(buckets: &RestoreBuckets, options: &RestoreOptions) -
         options.cluster_id.iter().chain(&options.config.cluster_id).all(|id| *id == candidate.cluster_id)
             && options.incarnation.map_or_else(is_current, |incarnation| incarnation == candidate.incarnation)
     };
-    let selected: Vec<usize> = (0..candidates.len()).filter(|index| is_selected(&candidates[*index])).collect();
+    let mut selected: Vec<usize> = (0..candidates.len()).filter(|index| is_selected(&candidates[*index])).collect();
+    if let [first, _, ..] = selected[..]
+        && selected.iter().all(|index| candidates[*index].cluster_id == candidates[first].cluster_id)
+    {
+        let owner = last_owner(buckets, &candidates[first].cluster_id).await?;
+        if let Some(&index) = selected.iter().find(|index| Some(candidates[**index].incarnation) == owner) {
+            selected = vec![index];
+        }
+    }
     match selected[..] {
         [] => Err(RestoreError::NoMatch(candidates.iter().map(Candidate::describe).collect())),
         [index] => {
@@ -220,12 +233,18 @@ async fn read_any_copy<T: BackupObject>(
     Ok(valid.map(|(backup, _)| backup))
 }
 
-/// Downloads and decodes an object.
+/// Downloads and decodes an object. The inner error means that it is corrupt. An object of a later release is an outer
+/// error, because a restore must neither skip it nor count it as lost.
 pub(super) async fn read<T: BackupObject>(
     store: &dyn ObjectStore,
     object: &ListedObject,
 ) -> Result<Result<T, DecodeError>, RestoreError> {
-    read_with(store, object, |bytes| T::decode(bytes)).await
+    match read_with(store, object, |bytes| T::decode(bytes)).await? {
+        Err(error @ DecodeError::UnknownVersion(..)) => {
+            Err(RestoreError::LaterRelease { key: object.key.clone(), error })
+        }
+        decoded => Ok(decoded),
+    }
 }
 
 /// Downloads an object until `decode` succeeds, or corruption in transit is ruled out.

@@ -9,10 +9,10 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use sakia_config::internal_topics::is_internal;
-use sakia_config::{MIRROR_STATE, MirrorState};
+use sakia_config::{DynamicScope, MIRROR_STATE, MirrorState};
 use sakia_io::{TaskPriority, try_join_bounded};
+use sakia_metadata::Image;
 use sakia_metadata::image::{TopicImage, WalAck};
-use sakia_metadata::store_claim::StoreId;
 use sakia_protocol::batch::{StoredBatch, check_replicated};
 use sakia_protocol::ids::{Offset, ProducerId, TopicIdPartition};
 use sakia_protocol::transaction::{TxnMarker, TxnResult};
@@ -38,6 +38,8 @@ pub(super) struct LogBackups {
     pub(super) corrupt: Vec<(String, String)>,
     /// Whether a newer backup was finished, but has lost a part.
     pub(super) has_missing_part: bool,
+    /// Whether only earlier incarnations have backed up the log, and it may no longer be compacted.
+    pub(super) may_be_obsolete: bool,
 }
 
 pub(super) struct VerifiedBackup {
@@ -59,20 +61,20 @@ pub(super) async fn find_backups(
     buckets: &RestoreBuckets,
     source: &Source,
 ) -> Result<BTreeMap<TopicIdPartition, LogBackups>, RestoreError> {
-    if buckets.tiered.is_none()
-        && source.image.stores.contains_key(&StoreId::Tiered)
-        && let Some(topic) = source.image.topics().find(|topic| has_compact_policy(topic))
-    {
-        return Err(RestoreError::TieredStorageMissing { topic: topic.name.clone() });
-    }
     let candidates = list_parts(buckets, source).await?;
     let found = Rc::new(RefCell::new(BTreeMap::new()));
     let selections = candidates.into_iter().map(|(key, candidates)| {
         let mirror_state = source.image.topic(&key.topic_id).and_then(|topic| topic.configs.get(MIRROR_STATE));
         let is_mirroring = MirrorState::from_value(mirror_state.map(String::as_str)) == MirrorState::Mirroring;
+        let is_own = |part: &Part| part.object.key.as_str().contains(&source.image.incarnation.to_string());
+        let may_be_obsolete = !candidates.iter().flat_map(|bucket| &bucket.parts).any(is_own)
+            && source
+                .image
+                .topic(&key.topic_id)
+                .is_some_and(|topic| has_compact_policy(&source.image, topic).is_none());
         let found = found.clone();
         async move {
-            let backups = select(candidates, is_mirroring).await?;
+            let backups = LogBackups { may_be_obsolete, ..select(candidates, is_mirroring).await? };
             found.borrow_mut().insert(key, backups);
             Ok(())
         }
@@ -99,7 +101,7 @@ async fn list_parts(
                 let Some((key, name)) = space.parse_log_part(&object.key) else { continue };
                 let Some((topic, record)) = image.topic(&key.topic_id).zip(image.partition(&key)) else { continue };
                 // Nothing deletes the backups of an ancestor when a topic stops being compacted.
-                let is_current = incarnation == image.incarnation || has_compact_policy(topic);
+                let is_current = incarnation == image.incarnation || has_compact_policy(image, topic) != Some(false);
                 if is_current && !topic.is_tiered() && record.wal_ack == WalAck::Replica {
                     by_partition.entry(key).or_default().push(Part { name, object });
                 }
@@ -112,10 +114,13 @@ async fn list_parts(
     Ok(found)
 }
 
-/// Returns whether the topic's own config compacts it. The brokers' default policy is not known here.
-pub(super) fn has_compact_policy(topic: &TopicImage) -> bool {
-    let is_compact = topic.configs.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
-    is_compact && !is_internal(&topic.name)
+/// Returns whether a topic is compacted, or `None` if that depends on the config files of the brokers.
+pub(super) fn has_compact_policy(image: &Image, topic: &TopicImage) -> Option<bool> {
+    if is_internal(&topic.name) {
+        return Some(false);
+    }
+    let default = || DynamicScope::Cluster.values(image).remove("log.cleanup.policy");
+    Some(topic.configs.get("cleanup.policy").cloned().or_else(default)?.contains("compact"))
 }
 
 /// Verifies the backups of one log from the newest on, until one is valid.
@@ -127,6 +132,7 @@ async fn select(mut buckets: Vec<Candidates>, is_mirroring: bool) -> Result<LogB
         newest: None,
         corrupt: Vec::new(),
         has_missing_part: false,
+        may_be_obsolete: false,
     };
     loop {
         let chains =

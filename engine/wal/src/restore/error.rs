@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use sakia_metadata::store_claim::StoreId;
 use sakia_network::node_security::NodeSecurityError;
 use sakia_protocol::binary::DecodeError;
 use sakia_remote::{ObjectKey, StoreError};
@@ -36,13 +37,22 @@ pub enum RestoreError {
     )]
     TieredStorageMissing { topic: String },
     #[error(
-        "the tiered storage is not the lost cluster's, because it has no ownership marker under {prefix}. The brokers \
-         used {claimed_url}; correct the URL, or add --accept-loss if that store is lost"
+        "--tiered-url does not name the lost cluster's tiered storage, for which the brokers used {claimed_url}. \
+         Correct the URL. If that store is lost, give up its records with `sakia store claim NEW_URL {marker}`, and \
+         use the new URL"
     )]
-    ForeignTieredStorage { prefix: String, claimed_url: String },
+    ForeignTieredStorage { marker: String, claimed_url: String },
+    #[error(
+        "a running cluster owns {0}; stop all its nodes before a restore. To rehearse a restore, use a copy of the \
+         buckets; see docs/operations/restore.md"
+    )]
+    ClusterRunning(StoreId),
     #[error(transparent)]
     Label(#[from] LabelError),
-    #[error("a broker of cluster {cluster_id} is running at {address}; stop all nodes before a restore")]
+    #[error(
+        "a broker of cluster {cluster_id} is running at {address}; stop all nodes before a restore. If the URLs are \
+         those of copies of its buckets, add --rehearsal"
+    )]
     BrokerRunning { address: String, cluster_id: String },
     #[error("a broker has written {0} during the restore; stop all nodes and run the restore again")]
     StreamActive(ObjectKey),
@@ -55,6 +65,8 @@ pub enum RestoreError {
     OtherBrokers { planned: String, key: ObjectKey },
     #[error("failed to decode {key}: {error}. Delete it from the bucket and restore every controller again")]
     CorruptPlan { key: ObjectKey, error: DecodeError },
+    #[error("failed to decode {key}: {error}. A later release has written it; use that release")]
+    LaterRelease { key: ObjectKey, error: DecodeError },
     #[error("a request for {key} failed: {error}")]
     Store { key: String, error: StoreError },
 }

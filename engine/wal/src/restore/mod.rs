@@ -10,7 +10,8 @@
 //! - The leader of any other partition starts its log from a `seed` in the bucket (`leader`).
 //!
 //! # Invariants
-//! - A restore adds objects to the buckets, but never deletes or replaces one.
+//! - A restore adds objects to the buckets. It deletes or replaces none but the records of their `ownership`.
+//! - It writes nothing else until a challenge has found no running owner.
 //! - All runs that find the same backups install the same image.
 //!
 //! See docs/design/backup.md.
@@ -22,6 +23,7 @@ mod image;
 mod leader;
 mod log_plan;
 mod offsets;
+mod ownership;
 mod plan;
 mod report;
 mod seed;
@@ -38,17 +40,17 @@ use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::{Resolver, TaskPriority, fs, sleep, spawn};
 use sakia_metadata::Image;
 use sakia_metadata::image::SecurityProtocol;
-use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::Registry;
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerConnector};
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::metadata::MetadataRequest;
-use sakia_remote::owner::markers_prefix;
 use sakia_store::ObjectStore;
 
 pub use error::RestoreError;
 pub use leader::RestoredLeaders;
+use ownership::VacantStores;
+use plan::Draft;
 pub use report::{ClampedOffset, OffsetRange, PartitionReport, RecordSource, RestoreReport, TopicLoss};
 
 /// How long a broker of the backup may take to respond before it counts as down.
@@ -87,8 +89,10 @@ pub struct RestoreOptions {
     pub incarnation: Option<Uuid>,
     /// The brokers to assign the partitions to. If it is empty, the partitions keep their replicas.
     pub brokers: Vec<NewBroker>,
-    /// Whether to continue although acknowledged records are missing or may be.
+    /// Whether to continue although objects are missing from the buckets or are corrupt.
     pub accepts_loss: bool,
+    /// Whether the buckets are copies, so that the cluster from which they were taken may be running.
+    pub is_rehearsal: bool,
     /// Whether to write nothing.
     pub is_dry_run: bool,
 }
@@ -99,15 +103,15 @@ pub enum RestoreOutcome {
     Restored,
     /// Nothing was written, as requested.
     DryRun,
-    /// Nothing was written, because records may be missing and the operator has not accepted that. A dry run ends like
-    /// this too.
+    /// Nothing was written, because the buckets are damaged and the operator has not accepted that. A dry run ends
+    /// like this too.
     LossNotAccepted,
 }
 
 impl RestoreOptions {
     /// Returns the outcome if the restore must end without writing anything.
     fn reason_to_stop(&self, report: &RestoreReport) -> Option<RestoreOutcome> {
-        if !self.accepts_loss && !report.is_lossless() {
+        if !self.accepts_loss && report.has_damage() {
             return Some(RestoreOutcome::LossNotAccepted);
         }
         self.is_dry_run.then_some(RestoreOutcome::DryRun)
@@ -131,24 +135,26 @@ pub async fn restore(
     let metadata_log = options.config.metadata_log_dir.join(METADATA_LOG_DIR);
     check_empty(&options.config, &metadata_log).await?;
     let source = backups::select(buckets, options).await?;
-    check_stopped(&source.image, &options.config).await?;
-    let plan = match plan::load(buckets, &source).await? {
-        Some(plan) => plan,
-        None => {
-            if !options.accepts_loss {
-                check_tiered_storage(buckets, &source.image).await?;
-            }
-            let draft = plan::draft(buckets, &source, options).await?;
-            if let Some(outcome) = options.reason_to_stop(&draft.plan.report) {
-                return Ok((outcome, draft.plan.report));
-            }
-            draft.commit(buckets, &source).await?
-        }
+    ownership::check_tiered_storage(buckets, &source.image).await?;
+    let draft = match plan::load(buckets, &source).await? {
+        Some(plan) => Draft::stored(plan),
+        None => plan::draft(buckets, &source, options).await?,
     };
+    draft.plan.check_brokers(&options.brokers, &source)?;
+    if let Some(outcome) = options.reason_to_stop(&draft.plan.report) {
+        return Ok((outcome, draft.plan.report));
+    }
+    let stores = VacantStores::await_all(buckets, &source.image.cluster_id).await?;
+    if !options.is_rehearsal {
+        check_stopped(&source.image, &options.config).await?;
+    }
+    // Another run may have stored a different plan meanwhile.
+    let plan = draft.commit(buckets, &source).await?;
     plan.check_brokers(&options.brokers, &source)?;
     if let Some(outcome) = options.reason_to_stop(&plan.report) {
         return Ok((outcome, plan.report));
     }
+    stores.pass_to(&plan.report).await?;
     // The scan may have taken a long time.
     check_empty(&options.config, &metadata_log).await?;
     let installed = restored_image::install(&metadata_log, plan.image.to_vec()).await;
@@ -156,8 +162,9 @@ pub async fn restore(
     Ok((RestoreOutcome::Restored, plan.report))
 }
 
-/// Checks that the node's directories contain nothing but the result of an earlier run.
+/// Checks that the node's directories contain nothing but the result of an earlier run, or a founding permit.
 async fn check_empty(config: &BrokerConfig, metadata_log: &Path) -> Result<(), RestoreError> {
+    let permit = config.quorum.founding_permit_file.as_ref().map(|file| config.metadata_log_dir.join(file));
     for dir in config.log_dirs.iter().map(PathBuf::as_path).chain([config.metadata_log_dir.as_path(), metadata_log]) {
         let entries = match fs::list_dir(dir).await {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
@@ -166,6 +173,7 @@ async fn check_empty(config: &BrokerConfig, metadata_log: &Path) -> Result<(), R
         let is_data = |name: &String| {
             !["lost+found", ".lock", METADATA_LOG_DIR].contains(&name.as_str())
                 && !name.starts_with(restored_image::FILE)
+                && Some(dir.join(name)) != permit
         };
         if let Some(name) = entries.into_iter().map(|entry| entry.name).find(is_data) {
             return Err(RestoreError::NotEmpty { path: dir.to_owned(), name });
@@ -174,19 +182,8 @@ async fn check_empty(config: &BrokerConfig, metadata_log: &Path) -> Result<(), R
     Ok(())
 }
 
-/// Checks that the tiered storage is the one that the lost cluster has claimed.
-///
-/// A mistyped prefix looks like a store without segments, and later runs would adopt the plan with its empty logs.
-async fn check_tiered_storage(buckets: &RestoreBuckets, image: &Image) -> Result<(), RestoreError> {
-    let (Some(tiered), Some(claim)) = (&buckets.tiered, image.stores.get(&StoreId::Tiered)) else { return Ok(()) };
-    let prefix = markers_prefix(&tiered.prefix, &image.cluster_id);
-    if backups::list(&*tiered.store, &prefix).await?.is_empty() {
-        return Err(RestoreError::ForeignTieredStorage { prefix, claimed_url: claim.url.clone() });
-    }
-    Ok(())
-}
-
-/// Checks that no broker of the backup still serves a cluster with the same ID.
+/// Checks that no broker of the backup still serves a cluster with the same ID. Brokers cannot respond to a
+/// challenge while they have lost their controllers or the store, or if their release has no ownership log.
 ///
 /// A secured listener is asked with the node's credentials for brokers if it has their protocol, and otherwise with
 /// those for controllers, which are the only ones in the config of a controller.

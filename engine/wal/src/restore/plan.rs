@@ -46,7 +46,7 @@ pub(super) struct Plan {
     pub(super) report: RestoreReport,
 }
 
-/// A plan that is not in the bucket yet.
+/// A plan, and what has to be written to the buckets before it.
 pub(super) struct Draft {
     pub(super) plan: Plan,
     seeds: BTreeMap<TopicIdPartition, Seed>,
@@ -200,14 +200,19 @@ impl<'a> Planner<'a> {
     /// such a log, which are of no use without the earlier ones.
     fn try_seed_from_backup(&mut self, topic: &TopicImage, key: TopicIdPartition, plan: &LogPlan) -> bool {
         let name = format!("{}-{}", topic.name, key.partition);
-        let Some(LogBackups { newest, known_end, corrupt, has_missing_part }) = self.log_backups.remove(&key) else {
-            if compacted::has_compact_policy(topic) && (plan.log.start > Offset::ZERO || !plan.lost.is_empty()) {
+        let Some(LogBackups { newest, known_end, corrupt, has_missing_part, may_be_obsolete }) =
+            self.log_backups.remove(&key)
+        else {
+            if compacted::has_compact_policy(&self.source.image, topic) == Some(true)
+                && (plan.log.start > Offset::ZERO || !plan.lost.is_empty())
+            {
                 self.report.warnings.push(format!("{name} is compacted but has no backup, so it lacks keys"));
             }
             return false;
         };
         let remedy = if newest.is_some() { "the backup before it is restored" } else { "no other backup is usable" };
         if has_missing_part {
+            self.report.corrupt_objects.push(self.source.space.log_prefix(&key));
             self.report.warnings.push(format!("the newest backup of {name} lacks an object; {remedy}"));
         } else if newest.is_none() && corrupt.is_empty() {
             self.report.warnings.push(format!("the first backup of {name} was never finished"));
@@ -220,7 +225,10 @@ impl<'a> Planner<'a> {
         }
         // The topic may have stopped being compacted, and have later records in tiered storage or a sequenced stream.
         let is_durable = !plan.segments.is_empty() || !plan.wal_epochs.is_empty();
-        let Some(backup) = newest.filter(|backup| !is_durable || plan.log.end <= backup.log.end) else { return false };
+        let Some(backup) = newest.filter(|backup| !(is_durable || may_be_obsolete) || plan.log.end <= backup.log.end)
+        else {
+            return false;
+        };
         let known_end = plan.lost.iter().map(|lost| lost.end).fold(known_end.max(plan.log.end), Offset::max);
         let source = RecordSource::Backup(backup.taken_at_ms);
         self.report.partitions.push(PartitionReport {
@@ -304,6 +312,11 @@ impl<'a> Planner<'a> {
 }
 
 impl Draft {
+    /// Wraps a plan that is in the bucket already.
+    pub(super) fn stored(plan: Plan) -> Self {
+        Self { plan, seeds: BTreeMap::new(), wal: WalContents::default() }
+    }
+
     /// Seals the lost cluster's streams and stores the plan. Returns the plan of another run if that was faster.
     pub(super) async fn commit(self, buckets: &RestoreBuckets, source: &Source) -> Result<Plan, RestoreError> {
         let bucket = &buckets.with_backups()[0];

@@ -23,7 +23,7 @@ pub struct RestoreReport {
     pub offsets: u64,
     pub clamped_offsets: Vec<ClampedOffset>,
     /// The keys of the corrupt objects in sequenced WAL streams and in the backups of compacted logs, and of the backups
-    /// of committed offsets that have no valid copy.
+    /// of committed offsets that have no valid copy. A backup that lacks an object is named by its directory.
     pub corrupt_objects: Vec<String>,
     /// The topics that have records in partitions that the backup does not know, which are not restored. A topic is
     /// named by its ID if the backup does not know it at all.
@@ -93,6 +93,16 @@ impl RestoreReport {
     /// Returns whether the buckets prove that every acknowledged record and every backed-up offset is restored.
     pub fn is_lossless(&self) -> bool {
         self.losses().next().is_none() && self.corrupt_objects.is_empty() && self.unknown_topics.is_empty()
+    }
+
+    /// Returns whether anything is lost that the buckets should have. That excludes the records of a topic with
+    /// [`WalAck::Replica`] that were neither tiered nor backed up, which every restore loses.
+    pub fn has_damage(&self) -> bool {
+        let is_damaged = |partition: &PartitionReport| {
+            let is_tiered_gap = |lost: &OffsetRange| partition.log.start <= lost.start && lost.end <= partition.log.end;
+            partition.lost.iter().any(|lost| partition.ack == WalAck::Object || is_tiered_gap(lost))
+        };
+        self.partitions.iter().any(is_damaged) || !self.corrupt_objects.is_empty() || !self.unknown_topics.is_empty()
     }
 }
 

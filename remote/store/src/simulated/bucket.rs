@@ -137,6 +137,7 @@ impl State {
     pub(super) fn execute<T>(
         &mut self,
         client: &str,
+        counted_as: &str,
         verb: Verb,
         now: Instant,
         apply: impl FnOnce(&mut Self) -> Result<T, StoreError>,
@@ -148,7 +149,7 @@ impl State {
             return Some(BucketResponse { result: Err(error), response_lost: false });
         }
         let result = apply(self);
-        if let Some(client) = self.clients.get_mut(client) {
+        if let Some(client) = self.clients.get_mut(counted_as) {
             client.requests.entry(verb).or_default().executed += 1;
         }
         let response_lost = verb == Verb::Put && self.loses_put_response();

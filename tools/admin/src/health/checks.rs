@@ -167,7 +167,7 @@ pub const UNAVAILABLE_STORES: Check = Check {
 pub const FOREIGN_STORES: Check = Check {
     id: "foreign_stores",
     severity: Degraded,
-    message: "Store URLs point to locations that do not belong to this cluster",
+    message: "Store URLs point to locations that belong to another cluster, or to another history of this one",
     fix: "Correct the URL, or run the `sakia store claim` command in the broker's log.",
 };
 pub const EXPIRING_TIERED_STORAGE: Check = Check {

@@ -59,9 +59,12 @@ pub struct RestoreArgs {
     /// Assign the partitions to these brokers instead of the lost ones
     #[arg(long, value_name = "ID[:RACK],…", value_delimiter = ',', value_parser = parse_broker)]
     brokers: Vec<NewBroker>,
-    /// Restore even if records are lost or may be, as with any topic that lacks remote.wal.ack=object
+    /// Restore even if objects are missing from the buckets or are corrupt, and give up their records
     #[arg(long)]
     accept_loss: bool,
+    /// The URLs are those of copies of the buckets, so the cluster may be running
+    #[arg(long)]
+    rehearsal: bool,
     /// Only show what would be restored
     #[arg(long)]
     dry_run: bool,
@@ -107,15 +110,24 @@ pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
     let tiered = tiered_url.as_deref().map(open).transpose()?;
     if !args.dry_run {
         let dir = config.metadata_log_dir.display();
-        args.confirm.confirm(&format!("Restore the cluster into {dir}? No node may start with its old data again."))?;
+        args.confirm.confirm(&format!(
+            "Restore the cluster into {dir}? Records that were only on its disks are lost, as --dry-run shows, and no \
+             node may start with its old data again."
+        ))?;
     }
-    let progress = Progress::new(args.output.format(), "reading the backups and the WAL objects", Unit::None, None);
+    let progress = Progress::new(
+        args.output.format(),
+        "reading the buckets, and checking that no cluster uses them",
+        Unit::None,
+        None,
+    );
     let options = RestoreOptions {
         config: Arc::new(config),
         cluster_id: args.cluster_id,
         incarnation: args.incarnation,
         brokers: args.brokers,
         accepts_loss: args.accept_loss,
+        is_rehearsal: args.rehearsal,
         is_dry_run: args.dry_run,
     };
     let (outcome, report) = block_on_shard(move || async move {
@@ -130,8 +142,8 @@ pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
     print(args.output.format(), &to_json(outcome, &report), || to_text(outcome, &report))?;
     if outcome == RestoreOutcome::LossNotAccepted {
         return Err(CliError::failed(
-            "records are lost or may be lost. Check the URLs, and bring back any missing objects; --accept-loss \
-             restores the cluster without the records",
+            "the buckets lack records that they should have. Bring back any missing or corrupt objects; --accept-loss \
+             restores the cluster without them",
         ));
     }
     Ok(())
@@ -230,7 +242,7 @@ fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
         report
             .corrupt_objects
             .iter()
-            .map(|key| format!("  object {key} is corrupt, and its contents are not restored")),
+            .map(|key| format!("  object {key} is corrupt or incomplete, and its contents are not restored")),
     );
     lines.push(match outcome {
         RestoreOutcome::Restored => format!(

@@ -1,8 +1,8 @@
 //! Compares the objects in tiered storage with the remote segment metadata.
 //!
 //! The inspection lists all objects, groups them by partition, and reports each object that is missing, corrupt or
-//! unexpected. A deleted topic is reported as one difference per partition, because brokers eventually delete all of
-//! its objects.
+//! unexpected. A deleted topic is reported as one difference per partition, because a repair deletes all of its
+//! objects.
 //!
 //! It costs two listings and one small GET per segment. `--read-records` adds another GET per segment and one per 4
 //! MiB.
@@ -103,8 +103,8 @@ impl fmt::Display for Difference {
             ),
             DifferenceKind::DeletedTopic { objects, bytes, age } => write!(
                 f,
-                "remains from a deleted topic: {objects} objects, {}, the last written {} ago; brokers \
-                     delete them after a week",
+                "remains from a deleted topic: {objects} objects, {}, the last written {} ago; `sakia tier repair` \
+                 deletes them after a week",
                 format::bytes(bytes as f64),
                 format::duration(age)
             ),

@@ -18,8 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
+use sakia_client::metrics::{BrokerMetrics, collect};
 use sakia_client::{Client, check};
 use sakia_metadata::image::WAL_ACK;
+use sakia_metadata::store_claim::StoreId;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, Offset, TopicIdPartition, Uuid};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
@@ -30,7 +32,7 @@ use sakia_remote::tiered::event::{EventPartition, encode, metadata_partition_for
 use sakia_remote::tiered::{RemoteLogEvent, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
 use sakia_store::ObjectStore;
 use sakia_store::pages::delete_all;
-use sakia_tiered::{ORPHAN_RETENTION, with_retry};
+use sakia_tiered::with_retry;
 use serde_json::json;
 
 use super::inspect::{ABANDONED_AFTER, Difference, DifferenceKind, StoreArgs, inspect_store, retain_current};
@@ -44,6 +46,12 @@ use crate::position::timestamp_ms;
 use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 use crate::store::{block_on_shard, open};
+
+/// The age at which the objects of a topic that the cluster does not know are deleted. Until then, an operator may still
+/// find a newer copy of the metadata that has the topic.
+const UNKNOWN_TOPIC_RETENTION: Duration = Duration::from_hours(7 * 24);
+
+const STORE_OWNED: &str = "sakia_store_owned";
 
 const COPY_DISABLE: &str = "remote.log.copy.disable";
 
@@ -88,8 +96,9 @@ struct RepairPlan<'a> {
 pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
     let RepairArgs { store, dry_run, connection, .. } = args;
     // Report a wrong address immediately instead of retrying.
-    connection.connect()?;
+    let mut client = connection.connect()?;
     if !dry_run {
+        check_ownership(&mut client, &store.url)?;
         // The command asks before the inspection, which can take hours.
         let loss = if args.accept_loss { ", give up the records that cannot be read," } else { "" };
         args.confirm
@@ -115,6 +124,7 @@ pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
     lines.extend(left.iter().map(|left| format!("{} belongs to no segment and is deleted", left.object)));
     if !dry_run {
         let _progress = Progress::new(connection.output.format(), "deleting orphaned objects", Unit::None, None);
+        check_ownership(&mut connection.connect()?, &store.url)?;
         delete(&store.url, left)?;
     }
     let value = json!({ "done": !dry_run, "repairs": lines, "unreadable": unreadable });
@@ -244,14 +254,39 @@ fn has_complete_metadata(tier: &TieredPartition) -> bool {
     tier.index.contiguous_end(start..local_start, &EpochCache::default()) >= local_start
 }
 
+/// Rejects a store that the cluster does not own. Everything that its owner has added would look orphaned.
+fn check_ownership(client: &mut Client, url: &str) -> Result<(), CliError> {
+    let brokers = collect(client, Some(&[STORE_OWNED]))?.brokers;
+    let is_owner = |broker: &&BrokerMetrics| {
+        let samples: Vec<_> = sakia_metrics::samples(&broker.page).collect();
+        // A release without this metric has no ownership log either.
+        samples.is_empty() || samples.iter().any(|it| it.label("store") == StoreId::Tiered.name() && it.value > 0.0)
+    };
+    let Some(owner) = brokers.iter().find(is_owner) else {
+        return Err(CliError::failed("no broker of this cluster owns its tiered storage; see `sakia cluster health`"));
+    };
+    let key = StoreId::Tiered.config_key();
+    let configs = client.connector().connect(&owner.address)?.broker_configs(owner.id, &[key])?;
+    let configured = configs.get(key).map_or("", String::as_str);
+    if location(configured) != location(url) {
+        let reason =
+            format!("the brokers use {}, which is another location than {}", location(configured), location(url));
+        return Err(CliError::invalid(reason));
+    }
+    Ok(())
+}
+
+/// Returns a store's URL without its options, which can differ between clients.
+fn location(url: &str) -> &str {
+    url.split_once('?').map_or(url, |(location, _)| location).trim_end_matches('/')
+}
+
 /// Returns whether an object is old enough to delete. `complete` holds the partitions with complete metadata. The
 /// inspection took `elapsed`, and uploads may have begun during that time.
 fn is_deletable(difference: &Difference, complete: &BTreeSet<TopicIdPartition>, elapsed: Duration) -> bool {
     match difference.kind {
         DifferenceKind::Orphan { age, .. } => age >= ABANDONED_AFTER + elapsed && complete.contains(&difference.key),
-        // Brokers wait equally long, because the controller may have been restored from an old backup and may learn of
-        // the topic again.
-        DifferenceKind::DeletedTopic { age, .. } => age >= ORPHAN_RETENTION,
+        DifferenceKind::DeletedTopic { age, .. } => age >= UNKNOWN_TOPIC_RETENTION,
         DifferenceKind::Missing { .. }
         | DifferenceKind::Corrupt { .. }
         | DifferenceKind::Unindexed { .. }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Task, TaskPriority, now, sleep, spawn, timeout};
+use sakia_io::{Task, TaskPriority, now, sleep, spawn};
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_claim::StoreClaim;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
@@ -19,30 +19,16 @@ use sakia_remote::key::normalize_prefix;
 use sakia_remote::owner::{MARKER_CONTENTS, marker_key, marker_name};
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::{ObjectKey, StoreError};
-use sakia_store::StoreFuture;
 use sakia_store::ownership::renew_marker;
 use sakia_store::renewal::{RENEWAL_INTERVAL, RenewalTimer};
 use tracing::{debug, warn};
 
 use super::handle::Ownership;
 use super::problem_log::{Problem, ProblemLog};
-use super::{MonitoredStore, POLL_INTERVAL, STALL_TIMEOUT};
+use super::request::request;
+use super::{MonitoredStore, POLL_INTERVAL, RECHECK_INTERVAL, STALL_TIMEOUT, STARTUP_POLL_INTERVAL};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::lifecycle::BrokerLifecycle;
-
-/// The minimum interval between the starts of two checks that failures cause.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The poll interval while the broker waits for metadata, which delays its first upload.
-const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The interval at which a request without a response is sent again. It bounds the time to notice that a store which
-/// hung has recovered.
-const RESEND_INTERVAL: Duration = Duration::from_secs(4);
-
-/// The number of attempts of a request that fails quickly, and the delay between them.
-const ATTEMPTS: u32 = 3;
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The time from the broker's start to its first renewal of the marker, whose age it does not know.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_mins(10);
@@ -140,7 +126,7 @@ impl StoreChecker {
         let key = marker_key(&store.prefix, &self.marker(claim.incarnation, claim.broker_epoch));
         self.refresh = Some(spawn(TaskPriority::Background, async move {
             let url = store.handle.url();
-            if is_renewal_due {
+            if is_renewal_due && store.handle.is_owned() {
                 match renew_marker(&*store.client, &key).await {
                     Ok(()) => {}
                     Err(error @ StoreError::Rejected { .. }) => warn!(
@@ -194,7 +180,7 @@ impl StoreChecker {
             Err(Problem::NoMarker { .. }) => Ownership::Foreign,
         };
         if ownership != Ownership::Unknown {
-            self.store.handle.update(|status| status.ownership = ownership);
+            self.store.handle.update(|status| status.location = ownership);
         }
         result?;
         if needs_probe {
@@ -223,10 +209,10 @@ impl StoreChecker {
                 if let Some(superseded) = self.proposed.take().filter(|proposed| *proposed != key) {
                     self.delete_later(superseded);
                 }
-                match request(|| self.store.client.get(&key, 0..1)).await {
-                    Ok(_) | Err(StoreError::OutOfRange { .. }) => Ok(Ownership::Owned),
-                    Err(StoreError::NotFound) => Err(Problem::NoMarker { marker, claimed_url: claim.url.clone() }),
-                    Err(error) => Err(error.into()),
+                if self.store.has_marker(&self.context).await? {
+                    Ok(Ownership::Owned)
+                } else {
+                    Err(Problem::NoMarker { marker, claimed_url: claim.url.clone() })
                 }
             }
         }
@@ -246,69 +232,5 @@ impl StoreChecker {
     fn delete_later(&self, key: ObjectKey) {
         let deletion = self.store.client.delete(vec![key]);
         spawn(TaskPriority::Background, async move { drop(deletion.await) }).detach();
-    }
-}
-
-/// Sends a request, and repeats it after a brief failure, so that a single lost request does not count as an outage.
-async fn request<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        match first_response(&send).await {
-            Err(
-                StoreError::Transient { .. }
-                | StoreError::Unknown { timed_out: false, .. }
-                | StoreError::InvalidResponse { .. }
-                | StoreError::Conflict,
-            ) if attempts < ATTEMPTS => sleep(RETRY_DELAY).await,
-            result => return result,
-        }
-    }
-}
-
-/// Sends an idempotent request at intervals until there is a response. The first request has the store's whole timeout,
-/// so that a store with a high latency passes its checks too.
-async fn first_response<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
-    let resend = async {
-        sleep(RESEND_INTERVAL).await;
-        loop {
-            if let Ok(result) = timeout(RESEND_INTERVAL, send()).await {
-                return result;
-            }
-        }
-    };
-    let (Either::Left(result) | Either::Right(result)) = either(send(), resend).await;
-    result
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use sakia_io::sim::World;
-
-    use super::*;
-
-    #[test]
-    fn request_outlasts_a_slow_store_and_overtakes_one_that_hung() {
-        // The latency of the first request, that of later ones, and the time until a response, in seconds.
-        for (first, later, expected) in [(1, 1, 1), (10, 10, 10), (20, 1, 5)] {
-            let world = World::new(1);
-            let requesting = async move {
-                let latency = Cell::new(first);
-                let send = || -> StoreFuture<()> {
-                    let response = sleep(Duration::from_secs(latency.replace(later)));
-                    Box::pin(async move {
-                        response.await;
-                        Ok(())
-                    })
-                };
-                let started_at = now();
-                request(send).await.unwrap();
-                now() - started_at
-            };
-            let elapsed = world.block_on(&world.machine("broker"), Duration::from_mins(1), requesting).unwrap();
-            assert_eq!(elapsed.as_secs(), expected);
-        }
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! One `checker` per store verifies that the store belongs to the cluster and is available, and is the only place that
 //! logs its failures. The code that uses a store reads the result from a [`StoreHandle`] and reports failed requests to
-//! it. See docs/design/store-failures.md.
+//! it. `ownership` lets only one history of the cluster change the store. See docs/design/store-failures.md.
 
 mod checker;
 mod handle;
 mod owner_search;
+mod ownership;
 mod problem_log;
+mod request;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,22 +21,33 @@ use sakia_metadata::image::WalAck;
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::{Gauge, Gauges, declare_metrics, metric};
+use sakia_remote::StoreError;
 use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::cost::Purpose;
+use sakia_remote::owner::{marker_key, marker_name};
 use sakia_remote::url::{StorageUrl, zones};
 use sakia_store::ObjectStore;
+use sakia_store::ownership::exists;
 
 use super::context::ClusterContext;
 use super::lifecycle::BrokerLifecycle;
 use crate::metrics::to_gauge_value;
 use crate::shard::bucket_state::BucketState;
 use checker::StoreChecker;
-use handle::Ownership;
 pub use handle::StoreHandle;
 pub use owner_search::{ClusterExistsError, OwnerSearch};
+pub use ownership::FencedStore;
+use ownership::OwnershipKeeper;
+use request::request;
 
 /// The interval at which the monitor and the checkers look for changes. They send no requests to do so.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The minimum interval between the starts of two checks that failures cause.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The poll interval while the broker waits for metadata, which delays its first upload.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a check or the sequenced WAL stream may make no progress before the broker counts as impaired.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,6 +92,17 @@ impl MonitoredStore {
         }
     }
 
+    /// Returns whether the location has the marker that the cluster's claim names.
+    async fn has_marker(&self, context: &ClusterContext) -> Result<bool, StoreError> {
+        let name = {
+            let image = context.image.borrow();
+            let Some(claim) = image.stores.get(&self.id) else { return Ok(false) };
+            marker_name(&image.cluster_id, claim.incarnation, &self.id.name(), claim.broker_epoch)
+        };
+        let key = marker_key(&self.prefix, &name);
+        request(|| exists(&*self.client, &key)).await
+    }
+
     /// Returns whether the bucket has a zone, and no broker there is active.
     fn is_zone_down(&self, image: &Image) -> bool {
         self.zone.is_some() && !image.brokers.values().any(|broker| broker.is_active() && broker.rack == self.zone)
@@ -91,8 +115,11 @@ declare_metrics! {
         /// 1 while this broker's requests to a WAL bucket (`wal0`, `wal1`, ...) or to tiered storage (`tiered`) fail or
         /// hang.
         unavailable: Gauges = metric("sakia_store_unavailable").labels(&["store"]),
-        /// 1 while this broker's URL for a store points to a location that does not belong to the cluster.
+        /// 1 while this broker's URL for a store points to a location that does not belong to the cluster, or that
+        /// another history of the cluster owns.
         foreign: Gauges = metric("sakia_store_foreign").labels(&["store"]),
+        /// 1 while this broker knows that its history of the cluster owns a store. It changes no objects there otherwise.
+        owned: Gauges = metric("sakia_store_owned").labels(&["store"]),
         /// 1 while a store bills for deleted objects, because of `versioning` or `soft_delete`. The reason is
         /// `assumed_soft_delete` if the broker is denied access to the settings of a GCS bucket.
         keeps_deleted: Gauges = metric("sakia_store_keeps_deleted").labels(&["store", "reason"]),
@@ -149,10 +176,15 @@ impl StoreMonitor {
             spawn(TaskPriority::Foreground, StoreChecker::new(store.clone(), context.clone(), lifecycle.clone()).run())
         };
         let _checkers: Vec<_> = self.stores.iter().map(check).collect();
-        let gauges = |store: &Rc<MonitoredStore>| {
-            [&self.metrics.unavailable, &self.metrics.foreign].map(|family| family.with(&[&store.id.name()]))
+        let keep = |store: &Rc<MonitoredStore>| {
+            spawn(TaskPriority::Foreground, OwnershipKeeper::run(store.clone(), context.clone(), lifecycle.clone()))
         };
-        let gauges: Vec<[Gauge; 2]> = self.stores.iter().map(gauges).collect();
+        let _keepers: Vec<_> = self.stores.iter().map(keep).collect();
+        let gauges = |store: &Rc<MonitoredStore>| {
+            let metrics = &self.metrics;
+            [&metrics.unavailable, &metrics.foreign, &metrics.owned].map(|family| family.with(&[&store.id.name()]))
+        };
+        let gauges: Vec<[Gauge; 3]> = self.stores.iter().map(gauges).collect();
         let mut published_settings = vec![None; self.stores.len()];
         let rack = context.config.rack.as_deref();
         let exposed: Vec<_> = self.stores.iter().filter(|store| self.may_share_zone(store, rack)).cloned().collect();
@@ -167,10 +199,11 @@ impl StoreMonitor {
                 }
             }
             let mut impairments = Impairments::NONE;
-            for (store, [unavailable, foreign]) in self.stores.iter().zip(&gauges) {
+            for (store, [unavailable, foreign, owned]) in self.stores.iter().zip(&gauges) {
                 let status = store.handle.status();
-                unavailable.set(i64::from(status.is_failing));
-                foreign.set(i64::from(status.ownership == Ownership::Foreign));
+                unavailable.set(i64::from(status.is_unavailable()));
+                foreign.set(i64::from(status.is_foreign()));
+                owned.set(i64::from(store.handle.is_owned()));
                 if store.handle.is_unusable() {
                     impairments = impairments | Impairments::of_store(store.id);
                 }
