@@ -222,9 +222,19 @@ def test_console_does_not_offer_its_certificate_to_anonymous_visitors(sandbox):
     ca = CertificateAuthority(sandbox.path / "tls")
     stores = {"ssl.keystore.location": ca.pem_keystore("console"), "ssl.truststore.location": ca.certificate}
     path = sandbox.write_properties("console", stores | {"security.protocol": "SSL", "ssl.keystore.type": "PEM"})
+    for host in ("0.0.0.0", "127.0.0.1"):
+        options = ["--listen", f"{host}:{sandbox.reserve_ports()}", "--command-config", path, "-b", "127.0.0.1:1"]
+        result = run_binary("sakia", "console", *options, timeout=30)
+        assert result.returncode == 2 and "console.auth.token" in result.stderr
+
+
+@pytest.mark.full
+def test_console_takes_no_passwords_from_the_network_without_https(sandbox):
+    login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.username": "a"}
+    path = sandbox.write_properties("console", login | {"sasl.password": "b"})
     options = ["--listen", f"0.0.0.0:{sandbox.reserve_ports()}", "--command-config", path, "-b", "127.0.0.1:1"]
     result = run_binary("sakia", "console", *options, timeout=30)
-    assert result.returncode != 0 and "console.auth.token" in result.stderr
+    assert result.returncode == 2 and "console.ssl.keystore.location" in result.stderr
 
 
 def set_password(admin, user, password):

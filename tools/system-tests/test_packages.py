@@ -300,6 +300,7 @@ def test_chart_passes_helm_lint(artifact, arguments):
         ({"listeners": SASL_LISTENERS}, "its own sasl.* keys"),
         ({"listeners": TLS_LISTENERS, "console": {"config": {"ssl.keystore.location": "/a"}}}, "auth.token"),
         ({"listeners": SASL_LISTENERS, "console": {"enabled": False}, "rebalancer": {"enabled": True}}, "sasl"),
+        ({"listeners": SASL_LISTENERS, "console": {"config": {"sasl.username": "a"}}}, "unencrypted"),
         ({"config": {"log.dirs": "/a"}}, "log.dirs"),
         ({"controllers": {"storage": {"drives": 2}}}, "drives"),
         ({"external": {"enabled": True}}, "set listeners.external"),

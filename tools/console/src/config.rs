@@ -15,6 +15,7 @@ pub(crate) const PREFIX: &str = "console";
 /// The key of the address on which the console listens.
 pub const LISTEN_KEY: &str = "console.listen";
 const ALLOWED_HOSTS: &str = "console.allowed.hosts";
+const PLAIN_HTTP: &str = "console.plain.http.enable";
 const RECORDS: &str = "console.records";
 const TOKEN: &str = "console.auth.token";
 
@@ -33,6 +34,12 @@ pub enum ConsoleConfigError {
          console.ssl.client.auth=required, or connect to a SASL listener, so that users log in"
     )]
     Unprotected(SocketAddr),
+    #[error(
+        "visitors of {0} would send their passwords over the network unencrypted; enable HTTPS with \
+         console.ssl.keystore.location, listen on 127.0.0.1, or set {PLAIN_HTTP}=true if only a proxy or tunnel that \
+         encrypts can reach the console"
+    )]
+    Unencrypted(SocketAddr),
 }
 
 fn invalid(key: &str, reason: &'static str) -> ConsoleConfigError {
@@ -43,7 +50,7 @@ fn invalid(key: &str, reason: &'static str) -> ConsoleConfigError {
 fn is_unknown(key: &str) -> bool {
     match key.strip_prefix("console.") {
         Some(name) if name.starts_with("ssl.") => find_key(BROKER_KEYS, name).is_none(),
-        Some(_) => ![LISTEN_KEY, ALLOWED_HOSTS, RECORDS, TOKEN].contains(&key),
+        Some(_) => ![LISTEN_KEY, ALLOWED_HOSTS, PLAIN_HTTP, RECORDS, TOKEN].contains(&key),
         None => false,
     }
 }
@@ -73,7 +80,8 @@ impl ConsoleConfig {
     /// Reads the settings. Each of `bootstrap_servers` is a host and a port.
     ///
     /// # Errors
-    /// Fails if a key is invalid or unknown, or if the console would share a client certificate with the network.
+    /// Fails if a key is invalid or unknown, if anonymous visitors would act with the console's client certificate, or
+    /// if credentials that give access to a secured cluster would cross the network unencrypted.
     pub fn new(
         bootstrap_servers: Vec<(String, u16)>,
         properties: &BTreeMap<String, String>,
@@ -93,15 +101,23 @@ impl ConsoleConfig {
         }
         let client = ClientSecurityConfig::from_properties(properties)?;
         let http = HttpSecurityConfig::from_properties(properties, PREFIX)?;
-        let is_protected = client.sasl.is_some()
-            || address.ip().is_loopback()
+        let has_logins = client.sasl.is_some();
+        let has_certificate = client.tls.as_ref().is_some_and(|tls| tls.keystore.is_some());
+        let needs_credential = has_logins
             || http.token.is_some()
             || http.tls.as_ref().is_some_and(|tls| tls.client_auth == ClientAuth::Required);
-        if !is_protected && client.tls.as_ref().is_some_and(|tls| tls.keystore.is_some()) {
+        // A loopback address is no protection, because every user of the machine can connect to it.
+        if has_certificate && !needs_credential {
             return Err(ConsoleConfigError::Unprotected(address));
         }
+        let allows_plain_http = value(PLAIN_HTTP).map_or(Ok(false), |text| text.to_ascii_lowercase().parse());
+        let allows_plain_http = allows_plain_http.map_err(|_| invalid(PLAIN_HTTP, "must be true or false"))?;
+        let is_local = address.ip().is_loopback();
+        if (has_logins || has_certificate) && http.tls.is_none() && !is_local && !allows_plain_http {
+            return Err(ConsoleConfigError::Unencrypted(address));
+        }
         let records = match value(RECORDS).unwrap_or("auto") {
-            "auto" if !is_protected => RecordAccess::NeedsConsent,
+            "auto" if !needs_credential && !is_local => RecordAccess::NeedsConsent,
             "auto" | "all" => RecordAccess::Shown,
             "none" => RecordAccess::Disabled,
             _ => return Err(invalid(RECORDS, "must be auto, all or none")),
@@ -121,6 +137,9 @@ pub(crate) mod tests {
     use super::*;
 
     const PUBLIC: &str = "console.listen=0.0.0.0:80";
+    const HTTPS: &str = "console.ssl.keystore.location=/h";
+    const CERTIFICATE: &str = "security.protocol=SSL ssl.keystore.location=/k";
+    const LOGIN: &str = "security.protocol=SASL_PLAINTEXT sasl.mechanism=PLAIN sasl.username=a sasl.password=b";
 
     /// Reads `key=value` pairs that are separated by spaces.
     pub(crate) fn read(text: &str) -> Result<ConsoleConfig, ConsoleConfigError> {
@@ -132,18 +151,35 @@ pub(crate) mod tests {
     fn other_machines_see_records_only_with_a_credential_or_consent() {
         let records = |text: &str| read(text).unwrap().records;
         assert_eq!([records(PUBLIC), records("console.listen=[::]:80")], [RecordAccess::NeedsConsent; 2]);
-        let login = "security.protocol=SASL_PLAINTEXT sasl.mechanism=PLAIN sasl.username=a sasl.password=b";
-        for setting in [login, "console.auth.token=t", "console.records=all", "console.listen=localhost:80"] {
+        let login = format!("{LOGIN} {HTTPS}");
+        for setting in [&login, "console.auth.token=t", "console.records=all", "console.listen=localhost:80"] {
             assert_eq!(records(&format!("{PUBLIC} {setting}")), RecordAccess::Shown, "{setting}");
         }
         assert_eq!(records("console.records=none"), RecordAccess::Disabled);
     }
 
     #[test]
-    fn client_certificate_is_not_shared_with_the_network() {
-        let certificate = "security.protocol=SSL ssl.keystore.location=/k";
-        assert!(matches!(read(&format!("{certificate} {PUBLIC}")), Err(ConsoleConfigError::Unprotected(_))));
-        assert!(read(certificate).is_ok() && read(&format!("{certificate} {PUBLIC} console.auth.token=t")).is_ok());
+    fn client_certificate_is_not_shared_with_anonymous_visitors() {
+        for setting in ["", PUBLIC, "console.records=none", "console.records=all", HTTPS] {
+            let config = read(&format!("{CERTIFICATE} {setting}"));
+            assert!(matches!(config, Err(ConsoleConfigError::Unprotected(_))), "{setting}");
+        }
+        let certificates = format!("{HTTPS} console.ssl.client.auth=required console.ssl.truststore.location=/t");
+        for setting in ["console.auth.token=t", &certificates] {
+            assert!(read(&format!("{CERTIFICATE} {setting}")).is_ok(), "{setting}");
+        }
+    }
+
+    #[test]
+    fn passwords_do_not_cross_the_network_unencrypted() {
+        for access in [LOGIN.to_owned(), format!("{CERTIFICATE} console.auth.token=t")] {
+            for address in [PUBLIC, "console.listen=[::]:80", "console.listen=10.0.0.1:80"] {
+                let config = |setting: &str| read(&format!("{access} {address} {setting}"));
+                assert!(matches!(config(""), Err(ConsoleConfigError::Unencrypted(_))), "{access} {address}");
+                assert!(config(HTTPS).is_ok() && config("console.plain.http.enable=true").is_ok());
+            }
+            assert!(read(&access).is_ok());
+        }
     }
 
     #[test]
@@ -152,6 +188,7 @@ pub(crate) mod tests {
             "console.auth.tokn=t",
             "console.ssl.client.auht=required",
             "console.records=no",
+            "console.plain.http.enable=yes",
             "console.listen=80",
             "console.allowed.hosts=a:1",
         ] {

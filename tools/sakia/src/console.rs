@@ -22,13 +22,15 @@ The client properties may also have these keys:
   console.auth.token     a token that visitors must send, as the password of any user
   console.ssl.*          Kafka's ssl.* keys for HTTPS, such as console.ssl.keystore.location
   console.allowed.hosts  the host names with a dot under which it is used without a login or token
+  console.plain.http.enable
+                         true to take passwords without HTTPS, behind a proxy that encrypts
   console.records        who sees records: auto, all or none
   schema.registry.url    a schema registry, to decode Avro, Protobuf and JSON Schema
 
 Examples:
   # Open a cluster at http://127.0.0.1:8080/.
   sakia console -b kafka-1:9092
-  # Serve the users of a secured cluster.
+  # Serve the users of a secured cluster, with console.ssl.* in the file.
   sakia console --command-config console.properties --listen 0.0.0.0:8080";
 
 #[derive(Args)]

@@ -69,6 +69,7 @@ fn start_secured() -> Cluster {
         ("sasl.mechanism", "PLAIN"),
         ("sasl.username", "broker"),
         ("sasl.password", "secret"),
+        ("console.plain.http.enable", "true"),
     ];
     start_with_console(&mut cluster, USERS_PORT, &login);
     run(&cluster, async |admin| {

@@ -295,6 +295,13 @@ ipFamilyPolicy: {{ if .Values.ipv6 }}PreferDualStack{{ else }}SingleStack{{ end 
 {{- if and (regexMatch "(?mi)^security\\.protocol=SSL$" $properties) $hasKeystore (not $isProtected) -}}
   {{- fail "all visitors would act with the console's certificate; set console.auth.token in console.config" -}}
 {{- end -}}
+{{- $hasLogins := regexMatch "(?mi)^security\\.protocol=SASL" $properties -}}
+{{- $hasCertificate := and (regexMatch "(?mi)^security\\.protocol=SSL$" $properties) $hasKeystore -}}
+{{- $isEncrypted := regexMatch "(?mi)^console\\.(ssl\\.|plain\\.http\\.enable=true)" $properties -}}
+{{- if and (or $hasLogins $hasCertificate) (not $isEncrypted) -}}
+  {{- $fix := "set console.ssl.* in console.config, or console.plain.http.enable if a proxy encrypts" -}}
+  {{- fail (printf "visitors of the console would send their passwords unencrypted; %s" $fix) -}}
+{{- end -}}
 {{- $properties -}}
 {{- end }}
 
