@@ -4,8 +4,7 @@
 //! describe are merged into the `__other__` series, which hides the names and keeps the sums. With an authorizer, the
 //! lag of groups is left out, because their offsets need a permission on each group.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 
 use sakia_io::{maybe_yield, wall_clock_ms};
 use sakia_metadata::acl::{AclOperation, ResourceType};
@@ -16,6 +15,7 @@ use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, Describ
 use sakia_replica::coordinators::lag::LAG_METRICS_PREFIX;
 
 use super::ApiContext;
+use super::redacted_metrics::merge_series;
 
 /// A larger page fails with MESSAGE_TOO_LARGE, because the sums over a truncated one would be wrong.
 const PAGE_BYTES_MAX: usize = 32 << 20;
@@ -104,53 +104,11 @@ async fn denied_topics(context: &ApiContext, request: &Request, topics: BTreeSet
     denied
 }
 
-/// Merges the series of the `hidden` topics into the series of the topic `__other__`, at the end of each family.
-/// Quantiles cannot be merged, so theirs are dropped.
+/// Merges the series of the `hidden` topics into the series of the topic `__other__`.
 fn hide_topics(page: &str, hidden: &BTreeSet<String>) -> String {
-    let mut out = String::new();
-    let mut merged = MergedSeries::default();
-    for line in page.lines() {
-        match samples(line).next() {
-            Some(mut sample) if sample.label(TOPIC_LABEL) == OTHER || hidden.contains(sample.label(TOPIC_LABEL)) => {
-                for (label, value) in &mut sample.labels {
-                    if matches!(*label, TOPIC_LABEL | "partition") {
-                        *value = OTHER.into();
-                    }
-                }
-                if sample.label("quantile").is_empty() {
-                    merged.add(sample.series(), sample.value);
-                }
-            }
-            sample => {
-                if sample.is_none() {
-                    std::mem::take(&mut merged).write(&mut out);
-                }
-                out.push_str(line);
-                out.push('\n');
-            }
-        }
-    }
-    merged.write(&mut out);
-    out
-}
-
-/// The sum of each series, with its position. The order matters for the buckets of a histogram.
-#[derive(Default)]
-struct MergedSeries(BTreeMap<String, (usize, f64)>);
-
-impl MergedSeries {
-    fn add(&mut self, series: String, value: f64) {
-        let position = self.0.len();
-        self.0.entry(series).or_insert((position, 0.0)).1 += value;
-    }
-
-    fn write(self, out: &mut String) {
-        let mut sums: Vec<_> = self.0.into_iter().collect();
-        sums.sort_unstable_by_key(|(_, (position, _))| *position);
-        for (series, (_, sum)) in sums {
-            let _ = writeln!(out, "{series} {sum}");
-        }
-    }
+    merge_series(page, &[TOPIC_LABEL, "partition"], |sample| {
+        sample.label(TOPIC_LABEL) == OTHER || hidden.contains(sample.label(TOPIC_LABEL))
+    })
 }
 
 #[cfg(test)]

@@ -42,6 +42,7 @@ mod partition_entries;
 mod placement;
 mod produce;
 mod produce_validation;
+pub(crate) mod redacted_metrics;
 mod relay;
 mod repeats;
 mod replica_fetch;

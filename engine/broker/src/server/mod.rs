@@ -48,9 +48,8 @@ use sakia_io::{ShardHandle, ShardMain, ShardSpec, Signal, Spawner, TaskPriority,
 use sakia_metrics::Registry;
 use sakia_network::node_security::{CredentialUpdates, NodeSecurity};
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
-use sakia_security::config::{ClientAuth, SecurityConfig};
 use sakia_store::ObjectStore;
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use self::error::ServerError;
 use crate::server::broker::run_broker;
@@ -230,18 +229,9 @@ fn start_monitoring(
     spawn(TaskPriority::Background, limit_monitor::run_limit_monitor_loop(registry.clone())).detach();
     let Some((host, port)) = config.http_address.clone() else { return Ok(()) };
     let address = socket_address(&Listener { name: "http".to_owned(), host, port })?;
-    if metrics_bypass_acls(&config.security, address) {
-        warn!(%address, "/metrics shows topic, user and group names to anybody, despite ACLs; set http.auth.token");
-    }
     let listener = sakia_io::Listener::bind(address).map_err(|source| ServerError::Http { address, source })?;
-    http::serve(listener, http::server_config(config, security), http::Endpoints { registry, status });
+    http::serve(listener, http::server_config(config, security), http::Endpoints::new(config, registry, status));
     Ok(())
-}
-
-/// Returns whether the node has an authorizer, but other hosts can read `/metrics` without any credential.
-fn metrics_bypass_acls(security: &SecurityConfig, address: SocketAddr) -> bool {
-    let needs_certificate = security.http.tls.as_ref().is_some_and(|tls| tls.client_auth == ClientAuth::Required);
-    security.authorizer.is_some() && security.http.token.is_none() && !needs_certificate && !address.ip().is_loopback()
 }
 
 #[cfg(test)]
@@ -251,22 +241,8 @@ mod tests {
 
     use sakia_io::sim::World;
     use sakia_log::checkpoint::LogDirRole;
-    use sakia_security::Secret;
-    use sakia_security::config::AuthorizerConfig;
 
     use super::*;
-
-    #[test]
-    fn open_metrics_are_reported_only_if_they_bypass_acls() {
-        let public = SocketAddr::from(([0; 4], 1));
-        let loopback = SocketAddr::from(([127, 0, 0, 1], 1));
-        let mut security = SecurityConfig::default();
-        assert!(!metrics_bypass_acls(&security, public));
-        security.authorizer = Some(AuthorizerConfig::default());
-        assert!(metrics_bypass_acls(&security, public) && !metrics_bypass_acls(&security, loopback));
-        security.http.token = Some(Secret::new("token"));
-        assert!(!metrics_bypass_acls(&security, public));
-    }
 
     /// Runs a process on the machine's log directory for a few seconds, stops it, and returns how it ended.
     fn run_process(world: &World, machine: &sakia_io::sim::Machine, role: LogDirRole, node: &str) -> ExitReason {

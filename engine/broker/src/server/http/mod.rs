@@ -12,14 +12,16 @@ use bytes::Bytes;
 use hyper::header::{ACCEPT, ALLOW, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use sakia_config::BrokerConfig;
-use sakia_io::{Listener, TaskPriority, sleep, spawn, yield_now};
+use sakia_io::{Listener, TaskPriority, blocking, sleep, spawn, yield_now};
 use sakia_metrics::{Format, Registry, WINDOW_TICKS};
 use sakia_network::http::server::{
     self, HttpHandler, HttpPeer, HttpServerConfig, PLAIN_TEXT, ResponseFuture, text_response,
 };
 use sakia_network::node_security::NodeSecurity;
+use sakia_security::config::{ClientAuth, ListenerSecurityConfig};
 
 use super::status::NodeStatus;
+use crate::api::redacted_metrics::hide_names;
 
 /// Maximum number of connections of scrapers.
 const CONNECTIONS_MAX: usize = 64;
@@ -57,8 +59,10 @@ async fn run_window_rotation_loop(registry: Registry) {
 }
 
 pub(super) struct Endpoints {
-    pub(super) registry: Registry,
-    pub(super) status: Rc<dyn NodeStatus>,
+    registry: Registry,
+    status: Rc<dyn NodeStatus>,
+    /// Whether only scrapers with a credential see the names of topics, groups, users and clients.
+    protects_names: bool,
 }
 
 impl HttpHandler for Endpoints {
@@ -86,6 +90,15 @@ impl HttpHandler for Endpoints {
 }
 
 impl Endpoints {
+    pub(super) fn new(config: &BrokerConfig, registry: Registry, status: Rc<dyn NodeStatus>) -> Self {
+        let security = &config.security;
+        let authenticates = |listener: &ListenerSecurityConfig| {
+            listener.sasl.is_some() || listener.tls.as_ref().is_some_and(|tls| tls.client_auth == ClientAuth::Required)
+        };
+        let protects_names = security.authorizer.is_some() || security.listeners.values().any(authenticates);
+        Self { registry, status, protects_names }
+    }
+
     async fn respond_to_scraper(&self, request: &Request<Bytes>, peer: &HttpPeer<'_>) -> Response<Bytes> {
         if let Some(rejection) = peer.reject_without_token().or_else(|| peer.reject_untrusted()) {
             return rejection;
@@ -94,7 +107,11 @@ impl Endpoints {
             return text_response(StatusCode::SERVICE_UNAVAILABLE, PLAIN_TEXT, "too many connections; try again\n");
         }
         let format = Format::for_accept(request.headers().get(ACCEPT).and_then(|value| value.to_str().ok()));
-        text_response(StatusCode::OK, format.content_type(), scrape(&self.registry, format).await)
+        let mut page = scrape(&self.registry, format).await;
+        if self.protects_names && !peer.has_credential() {
+            page = blocking(move || hide_names(&page)).await;
+        }
+        text_response(StatusCode::OK, format.content_type(), page)
     }
 }
 

@@ -26,7 +26,7 @@ fn serve_broker(listener: Listener, registry: Registry, token: Option<Secret>) {
     let config = BrokerConfig::from_properties(&properties).unwrap().0;
     let server =
         HttpServerConfig { token: token.map(Rotating::new), ..server_config(&config, &NodeSecurity::default()) };
-    serve(listener, server, Endpoints { registry, status: BrokerStatus::new(&config) });
+    serve(listener, server, Endpoints::new(&config, registry, BrokerStatus::new(&config)));
 }
 
 /// An HTTP server on its own shard. The number of registered series controls the size of a scrape.
