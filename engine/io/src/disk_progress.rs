@@ -60,7 +60,7 @@ impl DiskProgress {
 /// Excludes the calls that can take minutes on a healthy disk, because their work has no bound.
 fn is_bounded_disk_operation(op: &Op) -> bool {
     match op {
-        Op::Fs(call) => !matches!(call, FsCall::ReadFile(_) | FsCall::RemoveDirAll(_) | FsCall::SyncFileSystem(_)),
+        Op::Fs(call) => !matches!(call, FsCall::ReadFile(..) | FsCall::RemoveDirAll(_) | FsCall::SyncFileSystem(_)),
         Op::Open { .. }
         | Op::Size { .. }
         | Op::Read { .. }

@@ -151,8 +151,8 @@ pub enum Op {
 /// A path-based file system call.
 #[derive(Clone, Debug)]
 pub enum FsCall {
-    /// Reads a whole file. Returns `Content`.
-    ReadFile(PathBuf),
+    /// Reads a whole file, unless it has more than this number of bytes. Returns `Content`.
+    ReadFile(PathBuf, Option<u64>),
     /// Replaces a file atomically, even across a power loss: writes `<name>.new`, syncs it, renames it and syncs the
     /// directory. Returns `Done`.
     ReplaceFile(PathBuf, Bytes),
@@ -208,7 +208,7 @@ impl FsCall {
     /// Returns the path that the call works on. For a rename, that is the old path.
     pub(crate) fn path(&self) -> &Path {
         match self {
-            Self::ReadFile(path)
+            Self::ReadFile(path, _)
             | Self::ReplaceFile(path, _)
             | Self::Rename { from: path, .. }
             | Self::RemoveFile(path)

@@ -10,6 +10,7 @@ use crate::driver::{FsCall, FsResponse, Handle, Op, Outcome};
 use crate::executor::current;
 use crate::operation::submit;
 use crate::shortages::{WaitFor, retry_while_exhausted};
+use crate::user_file;
 
 /// The suffix of the temporary file that [`replace_file`] writes. A file with this suffix at startup is left over from
 /// a crash.
@@ -51,7 +52,7 @@ async fn call(call: FsCall) -> io::Result<FsResponse> {
         }
     };
     let resources = match call {
-        FsCall::ReadFile(_) | FsCall::ReplaceFile(..) | FsCall::SyncFileSystem(_) => WaitFor::Descriptor,
+        FsCall::ReadFile(..) | FsCall::ReplaceFile(..) | FsCall::SyncFileSystem(_) => WaitFor::Descriptor,
         _ => WaitFor::DescriptorOrMemory,
     };
     retry_while_exhausted(resources, Some(call.path()), attempt).await
@@ -67,7 +68,19 @@ async fn call_expecting_done(request: FsCall) -> io::Result<()> {
 /// # Errors
 /// Returns the OS error, such as `NotFound`. `ENOMEM` is returned without a retry.
 pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
-    match call(FsCall::ReadFile(path.to_owned())).await? {
+    read(path, None).await
+}
+
+/// Like [`user_file::read`], for a shard.
+///
+/// # Errors
+/// Returns the errors of [`read_file`], or `FileTooLarge`.
+pub async fn read_user_file(path: &Path) -> io::Result<Vec<u8>> {
+    read(path, Some(user_file::FILE_BYTES_MAX)).await
+}
+
+async fn read(path: &Path, bytes_max: Option<u64>) -> io::Result<Vec<u8>> {
+    match call(FsCall::ReadFile(path.to_owned(), bytes_max)).await? {
         FsResponse::Content(content) => Ok(content),
         other => unreachable!("expected Content, got {other:?}"),
     }

@@ -50,6 +50,7 @@ mod memory;
 mod net;
 mod oneshot;
 mod operation;
+pub mod permissions;
 mod poll_monitor;
 mod preflight;
 mod resolver;
@@ -62,6 +63,7 @@ mod slab;
 pub mod sync;
 mod task;
 mod time;
+pub mod user_file;
 
 pub use blocking::blocking;
 pub use descriptors::DescriptorBudget;

@@ -73,6 +73,8 @@ impl Disk {
         for bucket in buckets {
             fs::create_dir_all(disk.buckets.join(bucket))?;
         }
+        // An earlier release has let all users read the objects. Some file systems have no modes.
+        let _ = sakia_io::permissions::make_tree_private(&disk.buckets);
         let mut index = Index::new();
         for dir in fs::read_dir(&disk.buckets)? {
             let dir = dir?;

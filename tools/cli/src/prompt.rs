@@ -1,11 +1,12 @@
 //! Asks the user for a confirmation or a password. Prompts go to standard error.
 
-use std::io::{self, IsTerminal};
+use std::env;
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::{env, fs};
 
 use clap::Args;
+use sakia_io::user_file;
 use sakia_security::Secret;
 
 use crate::error::CliError;
@@ -45,9 +46,12 @@ impl ConfirmArgs {
 }
 
 fn read_line() -> Result<String, CliError> {
-    let mut line = String::new();
-    io::stdin().read_line(&mut line).map_err(CliError::failed)?;
-    Ok(line)
+    let read = || {
+        let mut line = Vec::new();
+        io::stdin().lock().take(user_file::FILE_BYTES_MAX + 1).read_until(b'\n', &mut line)?;
+        user_file::decode(&user_file::read_at_most(line.as_slice(), user_file::FILE_BYTES_MAX)?)
+    };
+    read().map_err(|error| CliError::invalid(format!("cannot read a line of standard input: {error}")))
 }
 
 /// The sources of a password other than the terminal. There is no argument for the password itself, because other
@@ -74,7 +78,7 @@ impl PasswordArgs {
     /// Reads the password of `user` from the chosen source, or else asks for it twice. It is never empty.
     pub(crate) fn read(&self, user: &str) -> Result<Secret, CliError> {
         let text = if let Some(path) = &self.password_file {
-            fs::read_to_string(path)
+            user_file::read_text(path)
                 .map_err(|error| CliError::invalid(format!("cannot read {}: {error}", path.display())))?
         } else if let Some(name) = &self.password_env {
             // The argument is not repeated, because it may be the password by mistake.
@@ -87,7 +91,7 @@ impl PasswordArgs {
             let options = "--password-stdin, --password-file or --password-env";
             return Err(CliError::invalid(format!("standard input is not a terminal; pass {options}")));
         };
-        let password = text.lines().next().filter(|line| !line.is_empty());
+        let password = text.split(['\r', '\n']).next().filter(|line| !line.is_empty());
         password.map(Secret::new).ok_or_else(|| CliError::invalid("the password is empty"))
     }
 }

@@ -1,5 +1,8 @@
 //! `sakia wal dump`: shows the header and the slices of a WAL object.
 
+use std::fs::File;
+use std::io::{self, Read};
+
 use clap::Subcommand;
 use sakia_admin::format::quantity;
 use sakia_remote::key::ObjectKey;
@@ -41,12 +44,25 @@ pub(crate) fn run(command: &WalCommand) -> Result<(), CliError> {
     let WalCommand::Dump { object, storage_url, output } = command;
     let bytes = match storage_url {
         Some(url) => fetch(object, url)?,
-        None => std::fs::read(object).map_err(|error| {
+        None => read_file(object).map_err(|error| {
             CliError::failed(format!("failed to read {object} (use --storage-url if it is in a bucket): {error}"))
         })?,
     };
     let head = read_head(&bytes).map_err(|error| CliError::failed(format!("{object}: {error}")))?;
     print(output.format(), &to_json(&head), || to_text(&head))
+}
+
+/// Reads a file from its start until the header is complete.
+fn read_file(path: &str) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
+    let mut missing = FIRST_READ_BYTES;
+    while file.by_ref().take(u64::from_usize(missing)).read_to_end(&mut bytes)? > 0
+        && let Err(ObjectError::Truncated { got, needed }) = read_head(&bytes)
+    {
+        missing = needed.saturating_sub(got);
+    }
+    Ok(bytes)
 }
 
 /// Reads an object from its start until the header is complete.

@@ -12,6 +12,7 @@ mod help;
 mod listeners;
 mod logging;
 mod pinning;
+mod private_dirs;
 mod process_metrics;
 mod reference;
 mod server;
@@ -52,6 +53,17 @@ enum Command {
     Completion(completion::CompletionArgs),
 }
 
+impl Command {
+    /// Returns whether the command leaves no records or secrets in files. Its reports are meant to be shared.
+    fn writes_only_reports(&self) -> bool {
+        let Self::Admin(command) = self else { return false };
+        matches!(
+            **command,
+            AdminCommand::Bench(_) | AdminCommand::Cost(_) | AdminCommand::Selftest(_) | AdminCommand::Tune(_)
+        )
+    }
+}
+
 fn main() -> ExitCode {
     // Only `sakia` itself runs this command, so it is in neither the help nor the completions.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == sakia_schemas::WORKER_COMMAND) {
@@ -61,6 +73,9 @@ fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error));
     // If this fails, the commands that need many files report the limit that remains.
     let _ = sakia_io::raise_open_files_limit();
+    if !cli.command.writes_only_reports() {
+        sakia_io::permissions::create_private_files();
+    }
     let Err(error) = run(cli.command) else { return ExitCode::SUCCESS };
     if is_json(&matches) {
         output::print_error(&error);

@@ -29,7 +29,7 @@ use sakia_store::open::OpenedStore;
 use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
 
-use crate::{drive_metrics, listeners, logging, pinning, process_metrics, starvation};
+use crate::{drive_metrics, listeners, logging, pinning, private_dirs, process_metrics, starvation};
 
 /// The time limit for a clean shutdown. It is renewed while the broker keeps closing logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,6 +92,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     for role in &config.roles {
         let dirs = if *role == ProcessRole::Broker { &config.log_dirs } else { metadata_dir };
         sakia_io::preflight(dirs).map_err(CliError::preflight)?;
+        private_dirs::apply(dirs);
     }
     let pinning = config.has_role(ProcessRole::Broker).then(|| pinning::apply(&mut config)).transpose()?;
     sakia_io::limit_free_memory(config.memory.budget_bytes / 64);

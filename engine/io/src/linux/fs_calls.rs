@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::driver::{FsCall, FsResponse};
 use crate::file::OpenOptions;
 use crate::fs::{DirEntry, temp_path};
+use crate::user_file::read_at_most;
 
 use super::blocking_pool::{BlockingResult, OpenedFile};
 use super::sys::{disk_space, has_write_hint, set_write_hint, sync_file_system};
@@ -70,7 +71,10 @@ fn needs_stable_writes(device: u64) -> bool {
 pub(super) fn call(call: FsCall) -> BlockingResult {
     let done = |result: io::Result<()>| BlockingResult::Fs(result.map(|()| FsResponse::Done));
     match call {
-        FsCall::ReadFile(path) => BlockingResult::Fs(fs::read(path).map(FsResponse::Content)),
+        FsCall::ReadFile(path, None) => BlockingResult::Fs(fs::read(path).map(FsResponse::Content)),
+        FsCall::ReadFile(path, Some(bytes_max)) => {
+            BlockingResult::Fs(File::open(path).and_then(|file| read_at_most(file, bytes_max)).map(FsResponse::Content))
+        }
         FsCall::ReplaceFile(path, content) => done(replace_file(&path, &content)),
         FsCall::Rename { from, to } => done(fs::rename(from, to)),
         FsCall::RemoveFile(path) => done(fs::remove_file(path)),

@@ -50,6 +50,7 @@ use job::{Backend, FinishedJob, Job, SendBuffers, Timeout, WriteBuffers};
 use socket::RawAddress;
 use sys::fd_index;
 pub(crate) use sys::schedule_as_bulk;
+pub(crate) use sys::set_umask;
 pub use sys::{
     disable_huge_pages, limit_free_memory, limit_process_memory, raise_open_files_limit, release_free_memory,
     set_thread_cpus,

@@ -147,6 +147,11 @@ pub fn raise_open_files_limit() -> io::Result<()> {
     check(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) })
 }
 
+pub(crate) fn set_umask(mask: libc::mode_t) {
+    // SAFETY: The call takes no pointer and cannot fail.
+    unsafe { libc::umask(mask) };
+}
+
 /// Makes allocations fail once the heap and the stacks of spawned threads together reach `bytes`. A failed allocation
 /// aborts the process, so this also disables core dumps.
 ///

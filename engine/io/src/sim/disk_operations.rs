@@ -19,6 +19,7 @@ use crate::sim::disk::{Disk, IfMissing, Inode};
 use crate::sim::network::{MachineId, Waiter};
 use crate::sim::random::Random;
 use crate::sim::state::{Pending, Resource, State};
+use crate::user_file::read_at_most;
 
 /// The name of the lock file within a locked directory.
 const LOCK_NAME: &str = ".lock";
@@ -32,7 +33,7 @@ const BLOCKING_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::f
 impl State {
     pub(crate) fn begin_disk_operation(&mut self, waiter: Waiter, op: Op) {
         let latency = match &op {
-            Op::Read { .. } | Op::Write { .. } | Op::WriteBuffered { .. } | Op::Fs(FsCall::ReadFile(_)) => {
+            Op::Read { .. } | Op::Write { .. } | Op::WriteBuffered { .. } | Op::Fs(FsCall::ReadFile(..)) => {
                 TRANSFER_LATENCY
             }
             Op::Sync { .. }
@@ -193,7 +194,10 @@ impl State {
         let site = self.shards[shard].machine_id;
         let disk = &mut self.machines[site.0].disk;
         match call {
-            FsCall::ReadFile(path) => return read_file(disk, &path).map(FsResponse::Content),
+            FsCall::ReadFile(path, None) => return read_file(disk, &path).map(FsResponse::Content),
+            FsCall::ReadFile(path, Some(bytes_max)) => {
+                return read_at_most(read_file(disk, &path)?.as_slice(), bytes_max).map(FsResponse::Content);
+            }
             FsCall::ReplaceFile(path, content) => {
                 let new = temp_path(&path);
                 write_file(disk, &new, &content, &mut self.random)?;

@@ -182,9 +182,9 @@ impl State {
             _ if *id != waiter.op => false,
             Op::Blocking(_) | Op::Size { .. } => false,
             Op::WriteBuffered { .. } => hang == DiskHang::Frozen,
-            Op::Read { .. } | Op::Sync { .. } | Op::Fs(FsCall::ReadFile(_) | FsCall::ListDir(_) | FsCall::Space(_)) => {
-                hang == DiskHang::Unresponsive
-            }
+            Op::Read { .. }
+            | Op::Sync { .. }
+            | Op::Fs(FsCall::ReadFile(..) | FsCall::ListDir(_) | FsCall::Space(_)) => hang == DiskHang::Unresponsive,
             _ => true,
         };
         if hangs {

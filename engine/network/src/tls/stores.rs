@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
-use sakia_io::{Instant, blocking, fs, now, wall_clock_ms};
+use sakia_io::{Instant, blocking, fs, now, user_file, wall_clock_ms};
 use sakia_metrics::Gauges;
 use sakia_security::config::TlsConfig;
 use sakia_security::tls::{TlsConfigError, TlsEndpoint, TlsInputs, TruststoreReport, store_paths};
@@ -29,7 +29,8 @@ const SYSTEM_ROOTS_INTERVAL: Duration = Duration::from_secs(30);
 pub fn read_tls_inputs_blocking(config: &TlsConfig) -> Result<TlsInputs, TlsConfigError> {
     let mut files = StoreFiles::new();
     for path in store_paths(config) {
-        let content = std::fs::read(path).map_err(|source| TlsConfigError::Unreadable { path: path.into(), source })?;
+        let content =
+            user_file::read(path).map_err(|source| TlsConfigError::Unreadable { path: path.into(), source })?;
         files.insert(path.into(), content);
     }
     Ok(TlsInputs { files, system_roots: system_roots(config), clock: Arc::new(DefaultTimeProvider) })
@@ -50,7 +51,7 @@ pub(crate) async fn check_tls_stores(config: &TlsConfig, check: StoreCheck) -> R
 async fn read_files(config: &TlsConfig) -> Result<StoreFiles, TlsConfigError> {
     let mut files = StoreFiles::new();
     for path in store_paths(config) {
-        let content = fs::read_file(path).await;
+        let content = fs::read_user_file(path).await;
         files.insert(path.into(), content.map_err(|source| TlsConfigError::Unreadable { path: path.into(), source })?);
     }
     Ok(files)

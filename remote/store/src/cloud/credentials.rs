@@ -36,7 +36,7 @@ pub(super) fn cached<C: Send + Sync + 'static>(
 }
 
 fn read_all(files: &[PathBuf]) -> Vec<Option<Vec<u8>>> {
-    files.iter().map(|path| std::fs::read(path).ok()).collect()
+    files.iter().map(|path| sakia_io::user_file::read(path).ok()).collect()
 }
 
 struct RebuildingSource<C> {

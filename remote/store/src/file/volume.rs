@@ -203,6 +203,8 @@ impl Volume {
                 // Sync even if the directory already exists, because its creator may not have synced it yet.
                 _ => sync_dir(&parent)?,
             }
+            // An earlier release has let all users in. Some volumes have no modes, so a failure must not fail the PUT.
+            let _ = sakia_io::permissions::make_private(&at);
         }
         let mut synced = self.synced();
         if synced.len() >= SYNCED_DIRS_MAX {

@@ -225,7 +225,7 @@ async fn load_profiles(env: &Env) -> Result<ProfileSet, LocationError> {
         Err(_) => env.get("HOME").ok().map(|home| Path::new(&home).join(".aws/config")).filter(|path| path.exists()),
     };
     if let Some(file) = file
-        && let Err(error) = std::fs::read(&file)
+        && let Err(error) = sakia_io::user_file::read(&file)
         && error.kind() != io::ErrorKind::NotFound
     {
         return Err(LocationError::InvalidProfile(format!("cannot read {}: {error}", file.display())));

@@ -18,6 +18,7 @@ mod tests;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use sakia_io::user_file;
 use serde::Deserialize;
 
 pub(crate) use self::figures::{CPU_AXIS, Figure, THROUGHPUT_AXIS, add_curve, figure};
@@ -101,11 +102,16 @@ pub fn tail_latency_svg(runs: &[RunResult]) -> Result<String, BenchError> {
     chart.ok_or_else(|| BenchError::invalid("the runs have no end-to-end latency"))
 }
 
+/// The maximum size of a result file, which grows with the duration of its run.
+const RESULT_BYTES_MAX: u64 = 256 << 20;
+
 /// Reads a result file. A run without a label is named after its file.
 fn read_result(path: &Path) -> Result<RunResult, BenchError> {
     let name = path.display();
-    let json = fs::read(path).map_err(|error| BenchError::Invalid(format!("failed to read {name}: {error}")))?;
-    let mut result = parse_result(&json).map_err(|reason| BenchError::Invalid(format!("{name} {reason}")))?;
+    let json =
+        fs::File::open(path).and_then(|file| user_file::decode(&user_file::read_at_most(file, RESULT_BYTES_MAX)?));
+    let json = json.map_err(|error| BenchError::Invalid(format!("failed to read {name}: {error}")))?;
+    let mut result = parse_result(json.as_bytes()).map_err(|reason| BenchError::Invalid(format!("{name} {reason}")))?;
     if result.label.trim().is_empty() {
         result.label = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     }

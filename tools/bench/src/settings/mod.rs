@@ -11,7 +11,6 @@ mod tests;
 mod validate;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::num::NonZero;
 use std::time::Duration;
 
@@ -112,7 +111,7 @@ impl Settings {
         if let Ok(bundled) = bundled::find(name) {
             return Self::parse(name, bundled.text);
         }
-        let text = fs::read_to_string(name).map_err(|error| {
+        let text = sakia_io::user_file::read_text(name).map_err(|error| {
             let hint = "`sakia bench workloads` lists the bundled workloads";
             BenchError::invalid(format!("cannot read the workload file {name}: {error}; {hint}"))
         })?;

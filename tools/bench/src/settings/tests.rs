@@ -1,3 +1,5 @@
+use std::fs;
+
 use super::*;
 
 /// The defaults of each command, and the bundled workloads.

@@ -90,7 +90,7 @@ impl ProfileStore {
     }
 
     pub(super) fn default_name(&self) -> Option<String> {
-        let text = fs::read_to_string(self.default_path().ok()?).ok()?;
+        let text = sakia_io::user_file::read_text(self.default_path().ok()?).ok()?;
         Some(text.trim().to_owned()).filter(|name| !name.is_empty())
     }
 

@@ -119,7 +119,7 @@ pub(super) fn apply(sources: &mut Sources, variables: &[(String, String)]) -> Re
 
 fn read_file(variable: &str, path: &Path) -> Result<String, CliError> {
     let to_error = |error| CliError::invalid(format!("cannot read {} (variable {variable}): {error}", path.display()));
-    std::fs::read_to_string(path).map_err(to_error)
+    sakia_io::user_file::read_text(path).map_err(to_error)
 }
 
 /// Reads the JAAS file that the JVM options name. As in Kafka, a missing file is an error only if it is needed.

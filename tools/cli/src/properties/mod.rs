@@ -11,8 +11,6 @@ mod single_node;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::File;
-use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -20,6 +18,7 @@ use java_properties::{LineContent, PropertiesIter};
 use sakia_bench::error::BenchError;
 use sakia_bench::sweep::{Host, HostSelection};
 use sakia_config::{BrokerConfig, ConfigProblem, Severity, check_config, check_keys};
+use sakia_io::user_file;
 
 use crate::error::CliError;
 use crate::host;
@@ -145,13 +144,22 @@ impl Sources {
         Ok(sources)
     }
 
-    /// Reads a file in Java's properties format.
+    /// Reads a file in Java's properties format. As in Kafka, it is in Latin-1, unless it has a byte order mark.
     fn read_file(path: &Path) -> Result<Self, CliError> {
-        let to_error =
-            |reason: &dyn fmt::Display| CliError::invalid(format!("cannot read {}: {reason}", path.display()));
+        let bytes = user_file::read(path).map_err(|error| unreadable(path, &error))?;
+        Self::parse(path, PropertiesIter::new(bytes.as_slice()))
+    }
+
+    /// Reads the file of a `FileConfigProvider`, which Kafka decodes as UTF-8.
+    fn read_utf8_file(path: &Path) -> Result<Self, CliError> {
+        let text = user_file::read_text(path).map_err(|error| unreadable(path, &error))?;
+        Self::parse(path, PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8))
+    }
+
+    fn parse(path: &Path, entries: PropertiesIter<&[u8]>) -> Result<Self, CliError> {
         let mut sources = Self::default();
-        for entry in PropertiesIter::new(BufReader::new(File::open(path).map_err(|error| to_error(&error))?)) {
-            let entry = entry.map_err(|error| to_error(&error))?;
+        for entry in entries {
+            let entry = entry.map_err(|error| unreadable(path, &error))?;
             if let LineContent::KVPair(name, value) = entry.content() {
                 sources.set(name, value, Origin::File { path: path.to_owned(), line: entry.line_number() });
             }
@@ -185,6 +193,10 @@ impl Sources {
         let origin = |problem: &ConfigProblem| self.origins.get(problem.key.as_ref()?).cloned();
         problems.into_iter().map(|problem| Finding { origin: origin(&problem), problem }).collect()
     }
+}
+
+fn unreadable(path: &Path, reason: &dyn fmt::Display) -> CliError {
+    CliError::invalid(format!("cannot read {}: {reason}", path.display()))
 }
 
 /// Reads a node's configuration for a command that uses a part of it. The keys that the node would ignore are dropped

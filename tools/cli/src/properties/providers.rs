@@ -11,6 +11,7 @@ use std::path::{Component, Path};
 
 use regex_lite::{Captures, Regex};
 use sakia_config::{ConfigProblem, ConfigType, Severity, find_scoped_key, is_security_key};
+use sakia_io::user_file;
 
 use super::{Properties, Sources};
 
@@ -121,13 +122,14 @@ fn look_up<'a>(
         }
         Some("FileConfigProvider") => {
             require_allowed(Path::new(path))?;
-            let file = Sources::read_file(Path::new(path)).map_err(|error| ResolveError::Unreadable(error.to_string()));
+            let file = Sources::read_utf8_file(Path::new(path));
+            let file = file.map_err(|error| ResolveError::Unreadable(error.to_string()));
             file?.properties.remove(key).ok_or(ResolveError::NotSet)
         }
         Some("DirectoryConfigProvider") => {
             let file = Path::new(path).join(key);
             require_allowed(&file)?;
-            std::fs::read_to_string(file).map_err(|error| ResolveError::Unreadable(error.to_string()))
+            user_file::read_text(file).map_err(|error| ResolveError::Unreadable(error.to_string()))
         }
         _ => Err(ResolveError::UnknownClass(class.to_owned())),
     }
@@ -164,6 +166,26 @@ mod tests {
         assert_eq!(rack("${env:ZONE}-${env::ZONE}/${other:ZONE}${ZONE}"), "az1-az1/${other:ZONE}${ZONE}");
         assert_eq!(rack("${file:DIR/Cargo.toml:name}"), "\"sakia-cli\"");
         assert!(rack("${dir:DIR:Cargo.toml}").starts_with("[package]"));
+    }
+
+    #[test]
+    fn files_of_providers_are_utf8_and_lose_their_byte_order_mark() {
+        let name = format!("sakia-provider-{}", std::process::id());
+        let dir = std::env::temp_dir();
+        let path = dir.join(&name);
+        let rack = |content: &[u8]| {
+            std::fs::write(&path, content).unwrap();
+            resolved("broker.rack", &format!("${{file:{}:admin}}", path.display()))
+        };
+        for content in ["admin=café-1€", "\u{feff}admin=café-1€\r\n", r"admin=caf\u00e9-1\u20ac"] {
+            assert_eq!(rack(content.as_bytes()).unwrap(), "café-1€");
+        }
+        assert!(rack(b"admin=caf\xe9-1").unwrap_err().contains("save it as UTF-8"));
+        std::fs::write(&path, "\u{feff}café-1").unwrap();
+        let class = format!("{PACKAGE}DirectoryConfigProvider");
+        let setting = |name: &str| (name == "class").then_some(class.as_str());
+        assert_eq!(look_up(&setting, dir.to_str().unwrap(), &name, &[]).unwrap(), "café-1");
+        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub(super) fn claim(layout: &Layout) -> Result<File, CliError> {
                  --data"
         )));
     }
+    // An earlier release has let all users read the files. A mount point may belong to another user, and stays so.
+    let _ = sakia_io::permissions::make_tree_private(&layout.data);
     let path = layout.lock_file();
     let mut lock = OpenOptions::new().write(true).create(true).truncate(false).open(path).map_err(to_error)?;
     match lock.try_lock() {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use sakia_io::{Signal, TaskPriority, blocking, fs, now, sleep, spawn, timeout};
+use sakia_io::{Signal, TaskPriority, blocking, fs, now, sleep, spawn, timeout, user_file};
 use sakia_security::config::JwtValidatorConfig;
 use sakia_security::sasl::PeerText;
 use sakia_security::sasl::jwt::KeySet;
@@ -69,7 +69,8 @@ async fn fetch(config: &JwtValidatorConfig) -> Result<KeySet, OAuthError> {
     let document = match config.jwks_url.strip_prefix("file:") {
         Some(path) => {
             let path = Path::new(path.strip_prefix("//").unwrap_or(path));
-            fs::read_file(path).await.map_err(|source| OAuthError::File { path: path.to_owned(), source })?
+            let text = fs::read_user_file(path).await.and_then(|bytes| user_file::decode(&bytes));
+            text.map_err(|source| OAuthError::File { path: path.to_owned(), source })?.into_bytes()
         }
         None => {
             let url = config.jwks_url.clone();

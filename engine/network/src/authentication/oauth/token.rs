@@ -1,10 +1,10 @@
 //! Obtains the token with which a tool or a node authenticates.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use sakia_io::{Backoff, TaskPriority, blocking, fs, sleep, spawn, with_jitter};
+use sakia_io::{Backoff, TaskPriority, blocking, fs, sleep, spawn, user_file, with_jitter};
 use sakia_security::Secret;
 use sakia_security::config::TokenSource;
 use sakia_security::sasl::jwt::unverified_expiry_ms;
@@ -38,8 +38,7 @@ fn fetch(source: &TokenSource) -> Result<FetchedToken, OAuthError> {
     let (url, body) = match source {
         TokenSource::Fixed(token) => return Ok(FetchedToken { token: token.clone(), refresh_after: Duration::ZERO }),
         TokenSource::File(path) => {
-            let contents = std::fs::read(path).map_err(|source| OAuthError::File { path: path.clone(), source })?;
-            return Ok(FetchedToken { token: parse_file(&contents), refresh_after: Duration::ZERO });
+            return Ok(FetchedToken { token: parse_file(path, user_file::read(path))?, refresh_after: Duration::ZERO });
         }
         TokenSource::MskIam { .. } => return Err(OAuthError::MskIam),
         TokenSource::ClientCredentials { url, client_id, secret, scope, tls } => {
@@ -61,8 +60,9 @@ fn fetch(source: &TokenSource) -> Result<FetchedToken, OAuthError> {
     Ok(FetchedToken { token, refresh_after: refresh_after.clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX) })
 }
 
-fn parse_file(contents: &[u8]) -> Secret {
-    Secret::new(String::from_utf8_lossy(contents).trim())
+fn parse_file(path: &Path, contents: std::io::Result<Vec<u8>>) -> Result<Secret, OAuthError> {
+    let text = contents.and_then(|bytes| user_file::decode(&bytes));
+    text.map(|text| Secret::new(text.trim())).map_err(|source| OAuthError::File { path: path.to_owned(), source })
 }
 
 /// The token of a tool. A file is read for each authentication, and a requested token is reused until it nears expiry.
@@ -123,10 +123,7 @@ impl NodeToken {
 
     pub(crate) async fn current(&self) -> Result<Secret, OAuthError> {
         match self {
-            Self::File(path) => match fs::read_file(path).await {
-                Ok(contents) => Ok(parse_file(&contents)),
-                Err(source) => Err(OAuthError::File { path: path.clone(), source }),
-            },
+            Self::File(path) => parse_file(path, fs::read_user_file(path).await),
             Self::Requested(token) => Ok(token.lock().unwrap_or_else(PoisonError::into_inner).clone()),
         }
     }

@@ -1,0 +1,98 @@
+//! Takes the access to existing log directories away from the other users of the machine.
+//!
+//! An operator or an earlier release may have created them with mode 0755. `log.dirs` can also name a directory that
+//! other programs use, such as `/tmp`, so only what belongs to a node is changed.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use sakia_io::permissions::{make_private, make_tree_private};
+use tracing::warn;
+
+/// The mode bit of a directory that all users share.
+const STICKY: u32 = 0o1000;
+
+/// How the names of a node's directories begin, apart from those of partitions.
+const PREFIXES: [&str; 4] = ["journal.", "segments.", "sakia-", "remote-log-index-cache"];
+
+pub(crate) fn apply(log_dirs: &[PathBuf]) {
+    // The node itself reports a directory that is missing.
+    for dir in log_dirs.iter().filter(|dir| dir.is_dir()) {
+        if let Err(error) = make_log_dir_private(dir) {
+            warn!(log_dir = %dir.display(), %error, "failed to make the log directory private; run `chmod -R go=` on it");
+        }
+    }
+}
+
+fn make_log_dir_private(dir: &Path) -> io::Result<()> {
+    let mut own_dirs = Vec::new();
+    let mut files = Vec::new();
+    let mut is_shared = fs::metadata(dir)?.permissions().mode() & STICKY != 0;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if !entry.file_type()?.is_dir() {
+            files.push(entry.path());
+        } else if name.to_str().is_some_and(is_node_dir) {
+            own_dirs.push(entry.path());
+        } else if name != "lost+found" {
+            is_shared = true;
+        }
+    }
+    let mut result = Ok(());
+    for path in own_dirs.iter().chain(files.iter().filter(|_| !is_shared)) {
+        result = result.and(make_tree_private(path));
+    }
+    if is_shared {
+        return result;
+    }
+    match make_private(dir) {
+        // A mount point often belongs to root. Other users then see only the names in it.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => result,
+        changed => result.and(changed),
+    }
+}
+
+fn is_node_dir(name: &str) -> bool {
+    let is_partition = name
+        .rsplit_once('-')
+        .is_some_and(|(_, suffix)| suffix.parse::<u32>().is_ok() || ["delete", "future", "stray"].contains(&suffix));
+    is_partition || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn only_the_files_of_a_node_become_private() {
+        let root = std::env::temp_dir().join(format!("sakia-private-dirs-{}", std::process::id()));
+        let entries = [
+            ("own/", 0o700),
+            ("own/meta.properties", 0o600),
+            ("own/__cluster_metadata-0/", 0o700),
+            ("own/__cluster_metadata-0/1.log", 0o600),
+            ("shared/", 0o755),
+            ("shared/notes", 0o644),
+            ("shared/www/", 0o755),
+            ("shared/www/index.html", 0o644),
+            ("shared/journal.1/", 0o700),
+            ("shared/orders-0.1f-stray/", 0o700),
+        ];
+        for (name, _) in entries {
+            let path = root.join(name);
+            let is_dir = name.ends_with('/');
+            if is_dir { fs::create_dir_all(&path) } else { fs::write(&path, "") }.unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(if is_dir { 0o755 } else { 0o644 })).unwrap();
+        }
+        symlink(root.join("shared/www"), root.join("own/link")).unwrap();
+        apply(&[root.join("own"), root.join("shared"), root.join("missing")]);
+        let modes =
+            entries.map(|(name, _)| (name, fs::metadata(root.join(name)).unwrap().permissions().mode() & 0o777));
+        fs::remove_dir_all(&root).unwrap();
+        assert_eq!(modes, entries);
+    }
+}
