@@ -104,6 +104,13 @@ def test_records_are_written_read_and_deleted(sakia):
     assert "__consumer_offsets" in sakia.run("topic list --internal").stdout
 
 
+def test_byte_order_mark_is_no_part_of_a_key_and_a_newline_differs_from_its_escape(sakia):
+    sakia.run("topic create spelling -p 1")
+    sakia.run("topic produce spelling -s :", "\ufeffkey:a\\nb\r\n")
+    sakia.run("topic produce spelling --input json", '\ufeff{"key":"key","value":"a\\nb"}')
+    assert sakia.values("spelling -s :") == [r"key:a\nb", r"key:a\x0ab"]
+
+
 def test_records_are_decoded_with_the_schemas_of_a_registry(sakia, sandbox):
     ca = CertificateAuthority(sandbox.path / "registry-tls")
     # The second value has an unknown schema, and the third overflows the stack of the decoder.

@@ -85,7 +85,7 @@ pub struct ConsumeArgs {
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["json", "metadata", "key_separator"])]
     #[arg(help = format!("Print this text for each record, with {}", template::SYNTAX))]
     format: Option<Template>,
-    /// Do not escape control characters and invalid UTF-8. Records can then control your terminal
+    /// Do not print control characters and invalid UTF-8 as \xHH. Records can then control your terminal
     #[arg(long, conflicts_with = "json")]
     raw: bool,
     /// How long to wait for an unavailable partition. Once it is following, the command waits without a limit

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use std::{fs, thread};
 
 use clap::{Args, ValueEnum};
+use encoding_rs::{Encoding, UTF_8};
 use sakia_admin::format::quantity;
 use sakia_admin::parse;
 use sakia_bench::interrupt::watch_signals;
@@ -147,6 +148,8 @@ enum ProduceError {
     Line(u64, LineError),
     #[error("line {0} is longer than {limit} MiB", limit = LINE_BYTES_MAX >> 20)]
     LongLine(u64),
+    #[error("the input is in UTF-16; convert it with `iconv -f UTF-16 -t UTF-8`")]
+    Utf16,
     #[error("cannot read standard input: {0}")]
     Input(#[from] io::Error),
     #[error("interrupted")]
@@ -266,6 +269,15 @@ fn send_input(
     }
 }
 
+/// Records are bytes and are never converted, so only the mark of UTF-8 is accepted.
+fn without_byte_order_mark(first_line: &[u8]) -> Result<&[u8], ProduceError> {
+    match Encoding::for_bom(first_line) {
+        None => Ok(first_line),
+        Some((encoding, len)) if encoding == UTF_8 => Ok(&first_line[len..]),
+        Some(_) => Err(ProduceError::Utf16),
+    }
+}
+
 fn send_line(
     producer: &mut Producer,
     args: &ProduceArgs,
@@ -273,6 +285,7 @@ fn send_line(
     line: &[u8],
     now_ms: i64,
 ) -> Result<(), ProduceError> {
+    let line = if number == 1 { without_byte_order_mark(line)? } else { line };
     if args.input == InputFormat::Json && line.trim_ascii().is_empty() {
         return Ok(());
     }

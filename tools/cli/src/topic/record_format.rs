@@ -164,14 +164,25 @@ impl RecordFormat {
     }
 }
 
-/// Escapes invalid UTF-8, and control characters other than tabs.
+/// Writes each byte of invalid UTF-8, and of control characters other than tabs, as `\xHH`.
+///
+/// A backslash is escaped too if it would otherwise begin such a sequence, so different bytes never print alike. JSON
+/// has no `\x`, so its escape sequences stay as they are.
 fn write_escaped(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
+    let escape = |out: &mut dyn Write, bytes: &[u8]| bytes.iter().try_for_each(|byte| write!(out, "\\x{byte:02x}"));
+    let begins_escape = |rest: &[u8]| matches!(rest, [b'\\', b'x', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit());
     for chunk in bytes.utf8_chunks() {
-        write_replacing(out, chunk.valid(), |character| match character {
-            '\t' => "\t".to_owned(),
-            _ => character.escape_default().to_string(),
-        })?;
-        write!(out, "{}", chunk.invalid().escape_ascii())?;
+        let text = chunk.valid().as_bytes();
+        let mut written = 0;
+        for (at, character) in chunk.valid().char_indices() {
+            if (character.is_control() && character != '\t') || begins_escape(&text[at..]) {
+                out.write_all(&text[written..at])?;
+                written = at + character.len_utf8();
+                escape(out, &text[at..written])?;
+            }
+        }
+        out.write_all(&text[written..])?;
+        escape(out, chunk.invalid())?;
     }
     Ok(())
 }
@@ -295,7 +306,7 @@ mod tests {
         let record = NewRecord { key: Some(&b"k"[..]), value: Some(&b"\xff"[..]), ..NewRecord::default() };
         let decoded = DecodedRecord { key: None, value: Some("{\"b\":\n\"\u{9b}\"}".into()) };
         let text = RecordFormat::Text { template: Template::line(Some("=")), is_raw: false };
-        assert_eq!(decoded_line(&text, record, &decoded), "k={\"b\":\\n\"\\u{9b}\"}\n");
+        assert_eq!(decoded_line(&text, record, &decoded), "k={\"b\":\\x0a\"\\xc2\\x9b\"}\n");
         let json = decoded_line(&RecordFormat::Json, record, &decoded);
         assert!(json.trim_end().ends_with(r#","value_json":{"b":"\u009b"}}"#), "{json}");
         assert_eq!(parse_json(json.as_bytes(), 0).unwrap().value.unwrap(), b"\xff");
@@ -324,9 +335,27 @@ mod tests {
         let headers = [Header { key: b"a", value: Some(&b"\x1b"[..]) }, Header { key: b"b", value: None }];
         let record = NewRecord { timestamp_ms: 7, key: None, value: Some(&b"%s\n"[..]), headers: &headers };
         let template = r"%t/%p@%o %T\t%k(%K) %s(%S) %h é100%%\\\n".parse().unwrap();
-        let expected = "t/2@0 7\t(-1) %s\\n(3) a=\\u{1b},b é100%\\\n";
+        let expected = "t/2@0 7\t(-1) %s\\x0a(3) a=\\x1b,b é100%\\\n";
         assert_eq!(line(&RecordFormat::Text { template, is_raw: false }, record), expected);
         assert!(["%", "%x", "%é", "\\", "\\q"].iter().all(|text| text.parse::<Template>().is_err()));
+    }
+
+    #[test]
+    fn different_values_never_print_alike() {
+        let escaped = |bytes: &[u8]| {
+            let mut out = Vec::new();
+            write_escaped(&mut out, bytes).unwrap();
+            out
+        };
+        let mut values = vec![Vec::new()];
+        let mut printed = std::collections::BTreeSet::new();
+        for _ in 0..5 {
+            values =
+                values.iter().flat_map(|value| b"\\\nnx0a5c\xaa".map(|byte| [value, &[byte][..]].concat())).collect();
+            assert!(values.iter().all(|value| printed.insert(escaped(value))));
+        }
+        let json = br#"{"text":"a \"b\"\n\u00e9","path":"C:\\xyz"}"#;
+        assert_eq!(escaped(json), json);
     }
 
     #[test]
@@ -341,10 +370,10 @@ mod tests {
         let headers = [Header { key: b"\r", value: Some(&b"\x07"[..]) }];
         let record =
             NewRecord { timestamp_ms: i64::MAX, key: Some(&b"\xff"[..]), value: Some(HOSTILE), headers: &headers };
-        let escaped = "a\tb\\n\\u{1b}[2J\\u{9b}\\u{7f}é\n";
+        let escaped = "a\tb\\x0a\\x1b[2J\\xc2\\x9b\\x7fé\n";
         let text = RecordFormat::Text { template: Template::line(Some(":")), is_raw: false };
         assert_eq!(line(&text, record), format!("\\xff:{escaped}"));
-        let metadata = format!("t-2  offset=0  time={}  key=\\xff  header:\\r=\\u{{7}}  value={escaped}", i64::MAX);
+        let metadata = format!("t-2  offset=0  time={}  key=\\xff  header:\\x0d=\\x07  value={escaped}", i64::MAX);
         assert_eq!(line(&RecordFormat::Metadata, record), metadata);
         let raw = line(&RecordFormat::Text { template: Template::line(None), is_raw: true }, record);
         assert_eq!(raw.as_bytes(), [HOSTILE, b"\n"].concat());
