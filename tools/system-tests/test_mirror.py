@@ -120,6 +120,41 @@ def test_sakia_takes_over_from_a_lost_sakia(sandbox):
     assert mirror.stop(signal.SIGINT) == 0
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("source_default", "own", "standby_default"),
+    [
+        ({}, {}, {"log.retention.ms": 1000}),
+        ({}, {}, {"log.retention.bytes": 0, "log.roll.ms": 100}),
+        ({"log.cleanup.policy": "compact"}, {"retention.ms": 1000}, {"log.retention.ms": 1000}),
+    ],
+)
+def test_standby_keeps_the_records_that_its_lost_source_kept(sandbox, source_default, own, standby_default):
+    def write(cluster, topic):
+        # The size limit spares the active segment, so the pause lets a second one begin.
+        for values in (range(5), range(5, 10)):
+            produce(cluster.bootstrap, topic, values)
+            time.sleep(0.5)
+
+    primary = EmbeddedBucketCluster(sandbox, {"log.retention.ms": -1} | source_default).start_all()
+    standby = EmbeddedBucketCluster(sandbox, {"log.retention.check.interval.ms": 200} | standby_default).start_all()
+    primary.create_topic("ledger", 1, own)
+    mirror = start_mirror(sandbox, primary.bootstrap, standby)
+    wait_until_copied(standby, primary.bootstrap, ["ledger"])
+    write(primary, "ledger")
+    wait_until_copied(standby, primary.bootstrap, ["ledger"])
+    mirror.kill()
+    for node in primary.processes:
+        primary.kill(node)
+    standby.admin("mirror", "promote", "--all", "--force", "--yes")
+
+    # Retention has had its turn once it has shortened a topic that was written later.
+    standby.create_topic("witness", 1)
+    write(standby, "witness")
+    wait_for("retention", lambda: watermarks(standby.bootstrap, "witness")[0] > 0, 60)
+    assert len(read_records(standby.bootstrap, "ledger")) == 10
+
+
 class Load:
     """Writes to an ordinary, a compacted, a trimmed and a transactional topic until it is stopped."""
 

@@ -71,7 +71,8 @@ def produce(config, topic, values, **fields):
 
 def run_commands(cluster, commands):
     for command in commands:
-        cluster.admin(*shlex.split(command)[1:])
+        assert shlex.split(command)[3:5] == ["-b", cluster.bootstrap]
+        cluster.cli(*shlex.split(command)[1:])
 
 
 def acl_names(cluster, bootstrap):
@@ -104,11 +105,24 @@ def test_check_lists_what_is_not_copied_with_commands_that_resolve_it(source, cl
     findings = mirror_findings(cluster, source.address, "--exclude", "unselected")
     assert findings["unselected-topics"]["items"] == ["unselected"]
     assert "__heartbeats" in findings["retention.ms"]["items"]
-    assert findings["users"]["items"] == ["sakia user create --replace bob"]
-    assert not [name for name in findings if name.startswith("unchecked")]
+    assert findings["users"]["items"] == [f"sakia user create -b '{cluster.bootstrap}' --replace bob"]
+    assert not [name for name in findings if name.startswith(("unchecked", "allow.everyone"))]
     resolved = {"quotas", "group-configs", "missing-acls"}
     run_commands(cluster, [command for name in resolved for command in findings[name]["items"]])
     wait_for("the changes", lambda: not resolved & mirror_findings(cluster, source.address).keys(), 30)
+
+
+def test_check_quotes_names_and_notices_a_source_that_allows_everyone(sandbox, cluster):
+    source = KafkaBroker(sandbox, AUTHORIZER | {"allow.everyone.if.no.acl.found": "true"}).address
+    for topic in ("open", "guarded"):
+        cluster.cli("topic", "create", topic, "-b", source)
+    cluster.cli("acl", "create", "--principal", "app", "--operation", "read", "--topic", "guarded", "-b", source)
+    user = "echo $HOME; " + "x" * 700
+    cluster.cli("user", "create", user, "--generate-password", "-b", source)
+    wait_for("the user", lambda: "users" in mirror_findings(cluster, source), 30)
+    findings = mirror_findings(cluster, source)
+    assert findings["users"]["items"] == [f"# no command for the user '{user}'"]
+    assert findings["allow.everyone.if.no.acl.found"]["items"][:-1] == ["open"]
 
 
 def test_check_lists_share_groups_and_streams_groups(sandbox, source, cluster):
@@ -189,8 +203,11 @@ def test_default_policy_of_the_target_does_not_compact_a_copy(sandbox, source):
     assert len(read_records(cluster.bootstrap, "events")) == 15
     with pytest.raises(CommandError, match="cleanup.policy is delete in the source, and compact in the target"):
         promote(cluster, source.address, "events")
-    accepted = cluster.admin("mirror", "promote", "events", "--force", "--yes")["accepted"]
-    assert [(finding["id"], "topic alter" in finding["fix"]) for finding in accepted] == [("cleanup.policy", True)]
+    warnings = cluster.admin("mirror", "promote", "events", "--force", "--yes")["warnings"]
+    assert [(finding["id"], "topic alter" in finding["fix"]) for finding in warnings] == [("cleanup.policy", True)]
+    time.sleep(2)
+    assert len(read_records(cluster.bootstrap, "events")) == 15
+    cluster.admin("topic", "alter", "events", "--delete", "cleanup.policy", "--yes")
     wait_for("compaction", lambda: len(read_records(cluster.bootstrap, "events")) < 15, 30)
 
 
@@ -208,7 +225,7 @@ def test_check_explains_why_a_copy_is_not_compacted(sandbox, cluster):
     assert "topic alter" not in findings["cleanup.policy"]["fix"] and "default-compaction" not in findings
 
 
-def test_promotion_without_a_source_lists_topics_that_it_may_have_compacted(sandbox, source, cluster):
+def test_promotion_without_a_source_lists_the_topics_whose_limit_it_lifts(sandbox, source, cluster):
     source.create("limited", configs={"retention.ms": 86_400_000})
     source.create("unlimited", configs={"retention.ms": -1})
     source.create("explicit", configs={"retention.ms": 86_400_000, "cleanup.policy": "delete"})
@@ -221,9 +238,9 @@ def test_promotion_without_a_source_lists_topics_that_it_may_have_compacted(sand
     # The complete list comes before the confirmation.
     with pytest.raises(CommandError, match=f"(?s){plain[-1]}.*--yes"):
         cluster.admin("mirror", "promote", "--all", "--force")
-    accepted = cluster.admin("mirror", "promote", "--all", "--force", "--yes")["accepted"]
-    listed = {finding["id"]: finding["items"] for finding in accepted}
-    assert listed == {"retention.ms": plain, "cleanup.policy": ["limited", *plain]}
+    promotion = cluster.admin("mirror", "promote", "--all", "--force", "--yes")
+    assert promotion["accepted"] == []
+    assert {finding["id"]: finding["items"] for finding in promotion["warnings"]} == {"retention.ms": plain}
 
 
 def test_forced_promotion_lists_the_default_retention_of_topics_that_the_source_has_lost(sandbox, source, cluster):
@@ -237,8 +254,8 @@ def test_forced_promotion_lists_the_default_retention_of_topics_that_the_source_
     source.create("replaced", configs={"retention.ms": 1_000})
     with pytest.raises(CommandError, match="the source has deleted or recreated dropped"):
         promote(cluster, source.address, "dropped")
-    accepted = promote(cluster, source.address, "--all", "--force")["accepted"]
-    listed = [finding["items"] for finding in accepted if finding["id"] == "retention.ms"]
+    promotion = promote(cluster, source.address, "--all", "--force")
+    listed = [it["items"] for it in promotion["warnings"] + promotion["accepted"] if it["id"] == "retention.ms"]
     assert listed == [["dropped", "replaced"], ["intact"]]
 
 

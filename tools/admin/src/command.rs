@@ -35,6 +35,19 @@ pub fn with_operand(arguments: &[&str], name: &str) -> Option<String> {
     command(arguments.iter().copied().chain(name.starts_with('-').then_some("--")).chain([name]))
 }
 
+/// Inserts options into a line from [`command`], after its two subcommands. They do not count against its length.
+pub fn with_options(line: &str, options: &[String]) -> String {
+    let mut words = Vec::from_iter(line.splitn(4, ' ').map(str::to_owned));
+    let at = words.len().min(3);
+    words.splice(at..at, options.iter().map(|option| quote(option)));
+    words.join(" ")
+}
+
+/// Returns a comment about a name for a list of commands. The name is quoted, because not every shell has comments.
+pub fn comment(text: &str, name: &str) -> String {
+    format!("# {text} {}", quote(name))
+}
+
 /// Returns the command that creates an ACL, unless `sakia acl` has no option for its type of resource.
 pub fn create_acl(acl: &AclBinding) -> Option<String> {
     let arguments = acl_arguments("create", acl)?;
@@ -105,5 +118,13 @@ mod tests {
         }
         assert_eq!(command(["--topic=a b", "--group="]).unwrap(), "sakia --topic='a b' --group=''");
         assert_eq!([command(["a\0"]), command(["'".repeat(200)])], [None, None]);
+        assert_eq!(comment("no command for", "$(id)\nid"), r"# no command for $'\044\050id\051\012id'");
+    }
+
+    #[test]
+    fn options_come_before_the_operands() {
+        let line = with_operand(&["user", "create"], "-a  b").unwrap();
+        let options = ["-b", "[::1]:9092"].map(str::to_owned);
+        assert_eq!(with_options(&line, &options), "sakia user create -b '[::1]:9092' -- '-a  b'");
     }
 }

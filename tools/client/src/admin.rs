@@ -97,6 +97,10 @@ pub struct OngoingReassignment {
     pub removing: Vec<i32>,
 }
 
+fn without_hidden(configs: BTreeMap<String, Option<String>>) -> BTreeMap<String, String> {
+    configs.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}
+
 impl Client {
     /// Fetches the metadata of the brokers and of the given topics, or of all topics if `topics` is `None`. The request
     /// never creates a topic.
@@ -266,6 +270,18 @@ impl Client {
     /// # Errors
     /// Fails if the request fails or is rejected, for example with `CLUSTER_AUTHORIZATION_FAILED`.
     pub fn broker_configs(&mut self, node_id: i32, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
+        self.broker_configs_with_hidden(node_id, keys).map(without_hidden)
+    }
+
+    /// Like [`Self::broker_configs`], with `None` for a key whose value the broker hides.
+    ///
+    /// # Errors
+    /// Fails as [`Self::broker_configs`] does.
+    pub fn broker_configs_with_hidden(
+        &mut self,
+        node_id: i32,
+        keys: &[&str],
+    ) -> Result<BTreeMap<String, Option<String>>, ClientError> {
         self.describe_configs(RESOURCE_BROKER, &node_id.to_string(), keys, &format!("configs of broker {node_id}"))
     }
 
@@ -274,7 +290,7 @@ impl Client {
     /// # Errors
     /// Fails if the request fails or is rejected, for example with `CLUSTER_AUTHORIZATION_FAILED`.
     pub fn default_broker_configs(&mut self, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
-        self.describe_configs(RESOURCE_BROKER, "", keys, "default configs of the brokers")
+        self.describe_configs(RESOURCE_BROKER, "", keys, "default configs of the brokers").map(without_hidden)
     }
 
     /// Returns the effective values of those `keys` that a topic has.
@@ -282,7 +298,7 @@ impl Client {
     /// # Errors
     /// Fails if the request fails or is rejected, for example with `UNKNOWN_TOPIC_OR_PARTITION`.
     pub fn topic_configs(&mut self, topic: &str, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
-        self.describe_configs(RESOURCE_TOPIC, topic, keys, &format!("configs of topic {topic}"))
+        self.describe_configs(RESOURCE_TOPIC, topic, keys, &format!("configs of topic {topic}")).map(without_hidden)
     }
 
     fn describe_configs(
@@ -291,7 +307,7 @@ impl Client {
         name: &str,
         keys: &[&str],
         resource: &str,
-    ) -> Result<BTreeMap<String, String>, ClientError> {
+    ) -> Result<BTreeMap<String, Option<String>>, ClientError> {
         let resources = vec![DescribeConfigsResource {
             resource_type,
             resource_name: name.to_owned(),
@@ -300,7 +316,7 @@ impl Client {
         let mut response = self.call(&DescribeConfigsRequest { resources, ..Default::default() })?;
         let result = response.results.pop().ok_or_else(|| empty_response(resource))?;
         check(result.error_code, resource, result.error_message.as_deref())?;
-        Ok(result.configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect())
+        Ok(result.configs.into_iter().map(|config| (config.name, config.value)).collect())
     }
 
     /// Returns the effective values of `keys`, or for `None` the values that are set on the topics themselves. Topics

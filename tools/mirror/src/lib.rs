@@ -13,6 +13,7 @@
 //! | `target` | The mirrored topics of the target, their [`status`], and the requests that only Sakia has |
 //! | `check` | Lists what will not arrive, or will behave differently |
 //! | `promote` | Ends the mirroring of topics |
+//! | `retention` | Keeps the records of topics that are promoted without their source |
 //! | `fence`, `late_writes` | Keep producers from writing to the source, and notice those that still do |
 //! | `selection` | Which topics, partitions and groups are copied |
 
@@ -26,6 +27,7 @@ mod orphans;
 mod position;
 mod progress;
 mod promote;
+mod retention;
 mod run;
 mod selection;
 mod target;

@@ -18,10 +18,12 @@ use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 use crate::check::{check_promotion, check_without_source};
 use crate::offsets::{CopiedGroups, OffsetSync};
 use crate::position::{CopyError, Position, locate};
+use crate::retention::protective_configs;
 use crate::target::{
     LeaderState, TargetTopic, TargetTopics, describe_topics, partitions_of, retry_unless, selected_topics,
     source_identity,
 };
+use crate::topics::{CLEANUP_POLICY, ClusterConfigs, Configs};
 use crate::{Clusters, Finding, MirrorError, NamePattern, RETRY_TIMEOUT, TopicSelection, fence, target};
 
 /// How long the source must have received no records, as a sign that its producers have stopped.
@@ -60,6 +62,8 @@ impl Readiness {
 /// The promotion of some topics.
 pub struct Promotion {
     target: Bootstrap,
+    /// The options with which the commands in findings select the target.
+    target_options: Vec<String>,
     client: ClusterClient,
     selection: TopicSelection,
     topics: TargetTopics,
@@ -67,6 +71,8 @@ pub struct Promotion {
     clusters: Option<Clusters>,
     /// The topics that this promotion has fenced in the source.
     source_fences: BTreeSet<String>,
+    /// The topics whose configs could not be compared with those of their source, at any step of this promotion.
+    without_source: BTreeSet<String>,
 }
 
 impl Promotion {
@@ -74,10 +80,23 @@ impl Promotion {
     ///
     /// # Errors
     /// Fails if the target is unreachable, or does not have a topic that was selected by name.
-    pub fn new(target: &Bootstrap, selection: TopicSelection) -> Result<Self, MirrorError> {
+    pub fn new(
+        target: &Bootstrap,
+        target_options: Vec<String>,
+        selection: TopicSelection,
+    ) -> Result<Self, MirrorError> {
         let mut client = target::connect_checked(target, RETRY_TIMEOUT)?;
         let topics = target::mirrored_topics(&mut client, &selection)?;
-        Ok(Self { target: target.clone(), client, selection, topics, clusters: None, source_fences: BTreeSet::new() })
+        Ok(Self {
+            target: target.clone(),
+            target_options,
+            client,
+            selection,
+            topics,
+            clusters: None,
+            source_fences: BTreeSet::new(),
+            without_source: BTreeSet::new(),
+        })
     }
 
     pub fn topics(&self) -> Vec<String> {
@@ -95,25 +114,32 @@ impl Promotion {
 
     /// Returns the differences between the clusters that would lose records, widen access or lock clients out.
     ///
-    /// A promotion that `is_forced` also includes the topics that the source no longer has, so their risks are added.
+    /// A promotion that `is_forced` also includes the topics that the source no longer has. The configs with which
+    /// [`Self::finish`] will keep their records are added.
     pub fn risks(&mut self, is_forced: bool) -> Vec<Finding> {
         let topics = self.topics();
-        let mut findings = self.clusters.as_mut().map_or_else(Vec::new, |clusters| check_promotion(clusters, topics));
+        let mut findings = self
+            .clusters
+            .as_mut()
+            .map_or_else(Vec::new, |clusters| check_promotion(clusters, topics, &self.target_options));
         if is_forced {
             let topics = self.topics_without_source();
-            findings.splice(..0, check_without_source(&mut self.client, &topics));
+            self.without_source.extend(topics);
+            findings.splice(..0, check_without_source(&mut self.client, &self.without_source, &self.target_options));
         }
         findings
     }
 
-    /// Returns the topics that the source has deleted or recreated, or all topics if the source does not respond.
+    /// Returns the topics that the source has deleted or recreated, or whose configs it does not describe.
     fn topics_without_source(&mut self) -> Vec<String> {
-        let Some(Ok(metadata)) = self.clusters.as_mut().map(|clusters| clusters.source.refresh(None)) else {
-            return self.topics();
-        };
+        let Some(Clusters { source, .. }) = &mut self.clusters else { return self.topics() };
+        let Ok(metadata) = source.refresh(None) else { return self.topics() };
         let sources = selected_topics(&metadata, &self.selection);
+        let names = Vec::from_iter(self.topics.keys().map(String::as_str));
+        let Ok(configs) = ClusterConfigs::describe(source, &names, &[CLEANUP_POLICY]) else { return self.topics() };
         let is_lost = |name: &str, copy: &TargetTopic| {
-            sources.get(name).is_none_or(|source| source_identity(&metadata, source) != copy.source)
+            configs.of(name).is_none()
+                || sources.get(name).is_none_or(|source| source_identity(&metadata, source) != copy.source)
         };
         self.topics.iter().filter(|(name, copy)| is_lost(name, copy)).map(|(name, _)| name.clone()).collect()
     }
@@ -310,9 +336,17 @@ impl Promotion {
         });
         let queries = partitions_of(&self.topics).into_iter().map(|partition| (partition, ())).collect();
         let aborted = self.client.on_leaders(&queries, abort_transactions).complete()?.into_values().sum();
-        let removals = BTreeMap::from([MIRROR_STATE, MIRROR_SOURCE].map(|key| (key.to_owned(), None)));
-        let names = Vec::from_iter(self.topics.keys().map(String::as_str));
-        self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(&names, &removals)))?;
+        let mut protective = protective_configs(&mut self.client, &self.without_source)?;
+        let mut topics_by_configs: BTreeMap<Configs, Vec<&str>> = BTreeMap::new();
+        for name in self.topics.keys() {
+            topics_by_configs.entry(protective.remove(name).unwrap_or_default()).or_default().push(name);
+        }
+        // Retention begins when the mirror's configs are removed, so the same change must protect the records.
+        for (configs, names) in topics_by_configs {
+            let removals = [MIRROR_STATE, MIRROR_SOURCE].map(|key| (key.to_owned(), None));
+            let changes = configs.into_iter().map(|(key, value)| (key, Some(value))).chain(removals).collect();
+            self.client.with_retries(|it| it.on_any_broker(|client| client.alter_topic_configs(&names, &changes)))?;
+        }
         Ok(aborted)
     }
 }

@@ -47,6 +47,8 @@ const MESSAGES_MAX: usize = 10_000;
 pub struct MirrorScope {
     pub source: Bootstrap,
     pub target: Bootstrap,
+    /// The options with which the commands in findings select the target.
+    pub target_options: Vec<String>,
     pub topics: TopicSelection,
     pub topic_options: TopicOptions,
     /// The groups whose committed offsets are copied.

@@ -11,6 +11,7 @@ use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use crate::position::CopyError;
 use crate::progress::{SharedState, TopicIds};
+use crate::retention::{LIMITS, without_inactive_limits};
 use crate::target::{self, TargetTopic, describe_topics, selected_topics, source_identity};
 use crate::{Clusters, TopicSelection};
 
@@ -96,7 +97,8 @@ pub(crate) fn sync(
     let metadata = clusters.source.refresh(None).map_err(at_source)?;
     let sources = selected_topics(&metadata, selection);
     let names = Vec::from_iter(sources.keys().copied());
-    let originals = ClusterConfigs::describe(&mut clusters.source, &names, &COMPACTION_DELAYS).map_err(at_source)?;
+    let keys = [&COMPACTION_DELAYS[..], &[CLEANUP_POLICY]].concat();
+    let originals = ClusterConfigs::describe(&mut clusters.source, &names, &keys).map_err(at_source)?;
     let targets = describe_topics(&mut clusters.target, selection).map_err(at_target)?;
     let mirrored = targets.iter().filter(|(_, topic)| topic.state == MirrorState::Mirroring);
     let names = Vec::from_iter(mirrored.clone().map(|(name, _)| name.as_str()));
@@ -121,8 +123,8 @@ pub(crate) fn sync(
         let identity = source_identity(&metadata, source);
         let Some(copy) = targets.get(name) else {
             let Some(original) = original else { continue };
-            match clusters.target.on_any_broker(|it| create(it, source, identity, original.overrides, options, shared))
-            {
+            let overrides = without_inactive_limits(original);
+            match clusters.target.on_any_broker(|it| create(it, source, identity, &overrides, options, shared)) {
                 Ok(()) => sync.has_changed = true,
                 Err(error) => {
                     sync.problems.insert(format!("failed to create a topic in the target: {error}"));
@@ -248,7 +250,7 @@ fn safe_changes(
     copy: DescribedConfigs<'_>,
     options: &TopicOptions,
 ) -> (BTreeMap<String, Option<String>>, Option<&'static str>) {
-    let mut changes = config_changes(source.overrides, copy.overrides, options);
+    let mut changes = config_changes(&without_inactive_limits(source), copy.overrides, options);
     for key in COMPACTION_DELAYS {
         // The target's default is not known while the copy overrides it, so the source's default takes its place.
         if changes.remove(key).is_some()
@@ -269,7 +271,8 @@ fn safe_changes(
         |key: &str| source.effective.contains_key(key) && limit(copy.effective, key) < limit(source.effective, key);
     let harmful_default = COMPACTION_DELAYS.into_iter().find(|key| is_default(key) && is_weaker(key));
     if harmful_default.is_some() {
-        changes.remove(CLEANUP_POLICY);
+        // Without the policy, the source's limits would delete records after a promotion.
+        changes.retain(|key, _| key != CLEANUP_POLICY && !LIMITS.contains(&key.as_str()));
     }
     (changes, harmful_default)
 }
@@ -336,10 +339,10 @@ fn update(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn configs(text: &str) -> Configs {
+    pub(crate) fn configs(text: &str) -> Configs {
         let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
         pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }

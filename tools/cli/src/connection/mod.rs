@@ -86,6 +86,16 @@ impl ConnectionArgs {
         Ok(self.bootstrap.get_or_init(|| bootstrap))
     }
 
+    /// Returns the options with which another command reaches the same cluster. `-X` is left out, because its values
+    /// may be secret.
+    pub(crate) fn options(&self) -> Result<Vec<String>, CliError> {
+        let addresses = Vec::from_iter(self.bootstrap()?.addresses.iter().map(BrokerAddress::to_string));
+        let mut options = vec!["-b".to_owned(), addresses.join(",")];
+        options.extend(self.client.command_config.iter().map(|path| format!("--command-config={}", path.display())));
+        options.extend(self.client.profile.iter().map(|name| format!("--profile={name}")));
+        Ok(options)
+    }
+
     /// Returns whether the command line has a connection argument, or the variable has an address.
     pub(crate) fn is_given(&self) -> bool {
         let has_file = self.client.command_config.is_some() || self.client.profile.is_some();

@@ -67,7 +67,8 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
     if source.is_none() && (!args.force || args.fence_source) {
         return Err(CliError::invalid(format!("{}; if it is lost, pass --force", SourceArgs::MISSING)));
     }
-    let mut promotion = Promotion::new(args.connection.bootstrap()?, args.topics.selection())?;
+    let mut promotion =
+        Promotion::new(args.connection.bootstrap()?, args.connection.options()?, args.topics.selection())?;
     let topics = promotion.topics();
     if topics.is_empty() && args.fence_source {
         let advice = "to stop the producers of a promoted topic, deny Write in the source with `sakia acl create`";

@@ -83,6 +83,7 @@ impl CopyArgs {
         Ok(MirrorScope {
             source: self.source.required_bootstrap()?,
             target: self.connection.bootstrap()?.clone(),
+            target_options: self.connection.options()?,
             topics: self.topics.selection(),
             topic_options,
             groups: self.groups.clone(),

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sakia_admin::command::{command, create_acl, delete_acl, with_operand};
+use sakia_admin::command::{command, comment, create_acl, delete_acl, with_operand};
 use sakia_client::{Client, ClientError, ClientQuotaEntity, ClusterClient};
 use sakia_metadata::acl::{AclBinding, AclOperation, Acls, Permission, ResourceType, WILDCARD};
 
-use super::configs::broker_configs;
 use super::{Findings, RUN_COMMANDS, Risk, Survey};
 use crate::acls::{AclComparison, covers_any, describe_acls, is_needed, own_topics, restricts};
 use crate::position::CopyError;
@@ -21,8 +20,8 @@ const TARGET_FENCES: &str = "target-fences";
 const TARGET_AUTHORIZER: &str = "target-authorizer";
 
 /// The IDs of the findings that deny clients what they could do before.
-pub(super) const LOCKOUTS: [&str; 5] =
-    [ADDITIONAL_DENIALS, MISSING_ACLS, SOURCE_FENCES, TARGET_FENCES, TARGET_AUTHORIZER];
+pub(super) const LOCKOUTS: [&str; 6] =
+    [ALLOW_EVERYONE, ADDITIONAL_DENIALS, MISSING_ACLS, SOURCE_FENCES, TARGET_FENCES, TARGET_AUTHORIZER];
 
 /// With `copies_acls`, the ACLs that a mirror is going to copy are not reported.
 pub(super) fn check_acls(
@@ -50,8 +49,12 @@ pub(super) fn check_acls(
         findings.add("authorizer", Risk::WidensAccess, message, fix, topics);
         return Ok(());
     };
-    let is_target_open = allows_everyone(&mut clusters.target).map_err(at_target)?;
-    if is_target_open && !allows_everyone(&mut clusters.source).unwrap_or(false) {
+    let is_target_open = allows_everyone(&mut clusters.target).map_err(at_target)? == Some(true);
+    let is_source_open = allows_everyone(&mut clusters.source).ok().flatten();
+    if !is_target_open && is_source_open != Some(false) {
+        report_open_source(&source, &topics, is_source_open.is_some(), findings);
+    }
+    if is_target_open && is_source_open != Some(true) {
         let message = "The target lets every client use a resource that has no ACL, and the source may not";
         let fix = format!("Set {ALLOW_EVERYONE}=false in server.properties on all nodes.");
         findings.add(ALLOW_EVERYONE, Risk::WidensAccess, message, &fix, ["all brokers"]);
@@ -63,6 +66,17 @@ pub(super) fn check_acls(
     check_missing_acls(&comparison, &planned, is_target_open, findings);
     check_additional_acls(&comparison, findings);
     Ok(())
+}
+
+/// Lists what clients may be using without an ACL, which the target denies.
+fn report_open_source(source: &Acls, topics: &BTreeSet<String>, is_certain: bool, findings: &mut Findings) {
+    let claim = if is_certain { "The source lets" } else { "The source hides this setting, so it may let" };
+    let message = format!("{claim} every client use a resource that has no ACL, and the target will deny them");
+    let fix = "Create ACLs for their clients in the target with `sakia acl create`.";
+    let topic_acls = Vec::from_iter(source.iter().filter(|acl| acl.resource_type == ResourceType::Topic));
+    let open = topics.iter().filter(|topic| !topic_acls.iter().any(|acl| acl.matches_name(topic)));
+    let items = open.map(String::as_str).chain(["all groups and transactional IDs without an ACL"]);
+    findings.add(ALLOW_EVERYONE, Risk::Differs, &message, fix, items);
 }
 
 /// Lists the ACLs that only the source has, apart from the `planned` ones, which a mirror is going to copy.
@@ -78,7 +92,7 @@ fn check_missing_acls(comparison: &AclComparison<'_>, planned: &Acls, is_target_
         Risk::WidensAccess,
         message,
         RUN_COMMANDS,
-        commands(denials, comparison, create_acl),
+        commands(denials, comparison, create_acl, findings),
     );
 
     let is_administrative = |acl: &&AclBinding| {
@@ -87,7 +101,13 @@ fn check_missing_acls(comparison: &AclComparison<'_>, planned: &Acls, is_target_
     };
     let others = others.into_iter().chain(source.difference(target).filter(is_administrative));
     let message = "These ACLs are not copied. They concern the cluster, or promoted topics and their clients";
-    findings.add(MISSING_ACLS, Risk::Differs, message, RUN_COMMANDS, commands(others, comparison, create_acl));
+    findings.add(
+        MISSING_ACLS,
+        Risk::Differs,
+        message,
+        RUN_COMMANDS,
+        commands(others, comparison, create_acl, findings),
+    );
 }
 
 fn check_fences(source: Option<&Acls>, target: Option<&Acls>, topics: &BTreeSet<String>, findings: &mut Findings) {
@@ -129,26 +149,25 @@ fn check_additional_acls(comparison: &AclComparison<'_>, findings: &mut Findings
             Permission::Allow => allowing.push(acl),
         }
     }
-    let deletions = |acls| commands(acls, comparison, delete_acl);
+    let [allowing, denials, needed, frozen] =
+        [allowing, denials, needed_denials, frozen].map(|acls| commands(acls, comparison, delete_acl, findings));
     let message = "The target allows this, and the source does not";
-    findings.add("additional-acls", Risk::WidensAccess, message, RUN_COMMANDS, deletions(allowing));
-    let needed = deletions(needed_denials).into_iter().map(|it| format!("# may widen access beyond the source: {it}"));
+    findings.add("additional-acls", Risk::WidensAccess, message, RUN_COMMANDS, allowing);
+    let needed = needed.into_iter().map(|it| format!("# may widen access beyond the source: {it}"));
     let message = "The target denies this, and the source does not";
-    findings.add(
-        ADDITIONAL_DENIALS,
-        Risk::Differs,
-        message,
-        RUN_COMMANDS,
-        deletions(denials).into_iter().chain(needed),
-    );
+    findings.add(ADDITIONAL_DENIALS, Risk::Differs, message, RUN_COMMANDS, denials.into_iter().chain(needed));
     let message = "Only the target allows this, to possible clients of its own topics";
-    findings.add("frozen-acls", Risk::Differs, message, RUN_COMMANDS, deletions(frozen));
+    findings.add("frozen-acls", Risk::Differs, message, RUN_COMMANDS, frozen);
 }
 
-/// Returns `false` if the broker hides the value, as Apache Kafka does.
-fn allows_everyone(cluster: &mut ClusterClient) -> Result<bool, ClientError> {
-    let configs = broker_configs(cluster, &[ALLOW_EVERYONE])?;
-    Ok(configs.get(ALLOW_EVERYONE).is_some_and(|value| value.eq_ignore_ascii_case("true")))
+/// Returns `None` if the key is set but its value is hidden, which is how Apache Kafka shows the keys of its plugins.
+fn allows_everyone(cluster: &mut ClusterClient) -> Result<Option<bool>, ClientError> {
+    let configs = cluster.on_each_broker(|id, client| client.broker_configs_with_hidden(id, &[ALLOW_EVERYONE]))?;
+    let Some(configs) = configs.into_values().reduce(Result::or).transpose()? else { return Ok(None) };
+    Ok(match configs.get(ALLOW_EVERYONE) {
+        Some(value) => value.as_ref().map(|value| value.eq_ignore_ascii_case("true")),
+        None => Some(false),
+    })
 }
 
 fn may_alter_cluster(acl: &AclBinding) -> bool {
@@ -164,11 +183,12 @@ fn commands<'a>(
     acls: impl IntoIterator<Item = &'a AclBinding>,
     comparison: &AclComparison<'_>,
     command: fn(&AclBinding) -> Option<String>,
+    findings: &Findings,
 ) -> Vec<String> {
-    let describe = |acl| match command(acl) {
+    let describe = |acl| match command(acl).map(|command| findings.for_target(&command)) {
         Some(command) if comparison.is_frozen(acl) => format!("# also affects clients of the target: {command}"),
         Some(command) => command,
-        None => format!("# no command for {acl:?}"),
+        None => comment("no command for", &format!("{acl:?}")),
     };
     acls.into_iter().map(describe).collect()
 }
@@ -179,7 +199,11 @@ pub(super) fn check_users(clusters: &mut Clusters, findings: &mut Findings) -> R
     let missing = if_supported(originals)?.into_iter().filter(|(user, mechanisms)| {
         copies.get(user).is_none_or(|copied| mechanisms.keys().any(|mechanism| !copied.contains_key(mechanism)))
     });
-    let commands = missing.map(|(user, _)| with_operand(&["user", "create", "--replace"], &user).unwrap_or(user));
+    let commands =
+        Vec::from_iter(missing.map(|(user, _)| match with_operand(&["user", "create", "--replace"], &user) {
+            Some(command) => findings.for_target(&command),
+            None => comment("no command for the user", &user),
+        }));
     let message = "These SCRAM users are not copied, because no cluster reveals passwords";
     findings.add("users", Risk::Differs, message, RUN_COMMANDS, commands);
     Ok(())
@@ -193,19 +217,22 @@ pub(super) fn check_quotas(clusters: &mut Clusters, findings: &mut Findings) -> 
         quotas.retain(|key, value| copies.get(entity).and_then(|copied| copied.get(key)) != Some(value));
         !quotas.is_empty()
     });
-    let commands = missing.iter().map(|(entity, quotas)| set_quotas(entity, quotas));
+    let commands = Vec::from_iter(missing.iter().map(|(entity, quotas)| set_quotas(entity, quotas, findings)));
     findings.add("quotas", Risk::Differs, "These quotas are not copied", RUN_COMMANDS, commands);
     Ok(())
 }
 
-fn set_quotas(entity: &ClientQuotaEntity, quotas: &BTreeMap<String, f64>) -> String {
+fn set_quotas(entity: &ClientQuotaEntity, quotas: &BTreeMap<String, f64>, findings: &Findings) -> String {
     let names = entity.iter().map(|(kind, name)| match name {
         Some(name) => format!("--{kind}={name}"),
         None => format!("--default-{kind}"),
     });
     let values = quotas.iter().map(|(key, value)| format!("--{}={value}", key.replace('_', "-")));
     let arguments = ["quota".to_owned(), "set".to_owned()].into_iter().chain(names).chain(values);
-    command(arguments).unwrap_or_else(|| format!("# no command for {entity:?}"))
+    match command(arguments) {
+        Some(command) => findings.for_target(&command),
+        None => comment("no command for", &format!("{entity:?}")),
+    }
 }
 
 /// A source that does not know a request has nothing of that kind.

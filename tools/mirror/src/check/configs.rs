@@ -8,6 +8,7 @@ use sakia_config::{BROKER_KEYS, TOPIC_KEYS, find_key};
 
 use super::{Findings, Risk, Survey};
 use crate::position::CopyError;
+use crate::retention::without_inactive_limits;
 use crate::topics::{
     CLEANUP_POLICY, COMPACTION_DELAYS, ClusterConfigs, Configs, DescribedConfigs, has_policy, is_local_key,
     is_same_value, is_storage_key, is_supported, keeps_fewer_records,
@@ -100,7 +101,9 @@ impl Difference {
         let message = format!("{key} is {original} in the source, and {copied} in the target");
         let default = find_key(TOPIC_KEYS, key).map_or("", |key| key.default);
         let mut fix = match remedy {
-            Remedy::Default => format!("{} Or set it on the topics in the source.", broker_fix(default, &original)),
+            Remedy::Default => {
+                format!("{} Or set it on the topics in the source.", broker_fix(default, &original, findings))
+            }
             Remedy::SourceTopic => "If you need the source's value, set it on the topics in the source.".to_owned(),
             Remedy::TargetTopic => "Unless that is intended, change --config or use `sakia topic alter`.".to_owned(),
             Remedy::Mirror => {
@@ -144,8 +147,9 @@ pub(super) fn check_topics(
         let Some(described @ DescribedConfigs { overrides, effective: original }) = originals.of(name) else {
             continue;
         };
-        let (copied, omitted): (Configs, Configs) =
-            overrides.clone().into_iter().partition(|(key, value)| !is_local_key(key) && is_supported(key, value));
+        let (copied, omitted): (Configs, Configs) = without_inactive_limits(described)
+            .into_iter()
+            .partition(|(key, value)| !is_local_key(key) && is_supported(key, value));
         let omitted = omitted.iter().filter(|(key, _)| !key.starts_with("mirror."));
         unsupported.extend(omitted.map(|(key, value)| format!("{name}: {key}={value}")));
         let planned = || defaults.clone().into_iter().chain(copied).chain(options.configs.clone()).collect();
@@ -234,39 +238,22 @@ pub(super) fn check_replication_factors(survey: &Survey, options: &TopicOptions,
     }
 }
 
-/// Lists the topics from which the target's defaults start to remove records at the promotion.
-pub(super) fn check_default_retention(
-    target: &mut ClusterClient,
-    topics: &[String],
-    findings: &mut Findings,
-) -> Result<(), CopyError> {
-    let names = Vec::from_iter(topics.iter().map(String::as_str));
-    let keys = ["retention.ms", "retention.bytes", CLEANUP_POLICY];
-    let copies = ClusterConfigs::describe(target, &names, &keys).map_err(|error| CopyError::at_target(&error))?;
-    if let Some(error) = copies.errors().next() {
-        return Err(CopyError::at_target(error));
+/// Lists the topics on which a promotion without the source sets each config.
+pub(super) fn report_protective_configs(planned: &BTreeMap<String, Configs>, findings: &mut Findings) {
+    let mut topics: BTreeMap<(&String, &String), Vec<&String>> = BTreeMap::new();
+    for (name, configs) in planned {
+        for config in configs {
+            topics.entry(config).or_default().push(name);
+        }
     }
-    let keeps_everything = Configs::from([(CLEANUP_POLICY.to_owned(), "delete".to_owned())]);
-    let removes_records = |key, copy: &Configs| keeps_fewer_records(key, &keeps_everything, copy, 0);
-    for key in keys {
-        // The source may have compacted a topic instead, so the default policy is a risk if any limit comes with it.
-        let limits = if key == CLEANUP_POLICY { &keys[..] } else { &[key] };
-        let is_limited = |copy: DescribedConfigs<'_>| {
-            !copy.overrides.contains_key(key) && limits.iter().any(|limit| removes_records(limit, copy.effective))
-        };
-        let limited = topics.iter().filter(|name| copies.of(name).is_some_and(is_limited));
-        let message = format!("The target's default {key} will apply to these topics, and the source's is not known");
-        let fix = if key == CLEANUP_POLICY {
-            // Another default would also change the target's other topics.
-            "First set the source's cleanup.policy, retention.ms, retention.bytes, delete.retention.ms and \
-             min.compaction.lag.ms where they differ, in one `sakia topic alter`."
-                .to_owned()
-        } else {
-            format!("If the source kept records for longer, first set log.{key} with `sakia config alter --cluster`.")
-        };
-        findings.add(key, Risk::LosesRecords, &message, &fix, limited);
+    for ((key, value), topics) in topics {
+        let message =
+            format!("The source's default {key} is not known, so these topics get {key}={value} to keep their records");
+        let reset = findings.for_target(&format!("sakia topic alter TOPIC --delete {key}"));
+        let fix =
+            format!("Before the disks fill, set the source's value, or apply the target's default with `{reset}`.");
+        findings.add(key, Risk::Differs, &message, &fix, topics);
     }
-    Ok(())
 }
 
 pub(super) fn check_brokers(clusters: &mut Clusters, findings: &mut Findings) -> Result<(), CopyError> {
@@ -279,7 +266,7 @@ pub(super) fn check_brokers(clusters: &mut Clusters, findings: &mut Findings) ->
             let fix = if is_lower && PROTECTIVE_CONFIGS.contains(&key.as_str()) {
                 "The target's value is the safer one.".to_owned()
             } else {
-                broker_fix(key, original)
+                broker_fix(key, original, findings)
             };
             findings.add(key, Risk::Differs, &message, &fix, ["all brokers"]);
         }
@@ -293,11 +280,11 @@ pub(super) fn broker_configs(cluster: &mut ClusterClient, keys: &[&str]) -> Resu
     values.into_values().reduce(Result::or).unwrap_or_else(|| Ok(Configs::new()))
 }
 
-fn broker_fix(key: &str, value: &str) -> String {
+fn broker_fix(key: &str, value: &str, findings: &Findings) -> String {
     let assignment = format!("{key}={value}");
     match command(["config", "alter", "--cluster", &assignment]) {
         Some(command) if find_key(BROKER_KEYS, key).is_some_and(|key| key.is_cluster_wide()) => {
-            format!("Run `{command}` against the target.")
+            format!("Run `{}`.", findings.for_target(&command))
         }
         _ => format!("Set {assignment} in server.properties on all nodes."),
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sakia_admin::command::command;
+use sakia_admin::command::{command, comment};
 use sakia_client::{Client, ClientError, check as check_code};
 use sakia_config::{GROUP_KEYS, ResourceType, find_key};
 use sakia_protocol::api::ApiKey;
@@ -58,8 +58,9 @@ fn check_configs(clusters: &mut Clusters, groups: &[&str], findings: &mut Findin
             let assignment = format!("{key}={value}");
             let alter = command(["config", "alter", &format!("--group={group}"), &assignment]);
             lines.push(match (alter, find_key(GROUP_KEYS, key)) {
-                (Some(alter), Some(_)) => alter,
-                _ => format!("# Sakia does not have {assignment} of {group}"),
+                (Some(alter), Some(_)) => findings.for_target(&alter),
+                (None, Some(_)) => comment("no command for", &format!("{assignment} of {group}")),
+                (_, None) => comment("Sakia does not have", &format!("{assignment} of {group}")),
             });
         }
     }

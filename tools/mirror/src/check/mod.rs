@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
+use sakia_admin::command::with_options;
 use sakia_client::ClusterClient;
 use sakia_config::MirrorState;
 use sakia_protocol::messages::metadata::MetadataResponse;
@@ -17,12 +18,13 @@ use serde::Serialize;
 
 use crate::late_writes::LateWriteDetector;
 use crate::position::CopyError;
+use crate::retention::protective_configs;
 use crate::selection::is_broker_topic;
 use crate::target::{TargetTopics, describe_topics, replication_factor, selected_topics, stored_topics};
 use crate::{Clusters, MirrorError, MirrorScope, TopicOptions, TopicSelection};
 
 /// The fix of a finding whose items are commands.
-const RUN_COMMANDS: &str = "Review these commands, and run them against the target.";
+const RUN_COMMANDS: &str = "Review these commands for the target, and run them.";
 
 /// What a difference can lead to. A promotion must accept all but the first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
@@ -46,15 +48,32 @@ pub struct Finding {
     pub items: Vec<String>,
 }
 
-#[derive(Default)]
-struct Findings(Vec<Finding>);
+struct Findings {
+    list: Vec<Finding>,
+    /// The options that select the target. Without them, a command could reach the source.
+    target_options: Vec<String>,
+}
 
 impl Findings {
+    fn new(target_options: &[String]) -> Self {
+        Self { list: Vec::new(), target_options: target_options.to_vec() }
+    }
+
+    fn for_target(&self, command: &str) -> String {
+        with_options(command, &self.target_options)
+    }
+
     /// Adds a finding, unless it has no items.
     fn add(&mut self, id: &str, risk: Risk, message: &str, fix: &str, items: impl IntoIterator<Item: Display>) {
         let items = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
         if !items.is_empty() {
-            self.0.push(Finding { id: id.to_owned(), risk, message: message.to_owned(), fix: fix.to_owned(), items });
+            self.list.push(Finding {
+                id: id.to_owned(),
+                risk,
+                message: message.to_owned(),
+                fix: fix.to_owned(),
+                items,
+            });
         }
     }
 
@@ -66,8 +85,8 @@ impl Findings {
     }
 
     fn worst_first(mut self) -> Vec<Finding> {
-        self.0.sort_by_key(|finding| std::cmp::Reverse(finding.risk));
-        self.0
+        self.list.sort_by_key(|finding| std::cmp::Reverse(finding.risk));
+        self.list
     }
 }
 
@@ -104,7 +123,8 @@ impl Survey {
 pub fn check(scope: &MirrorScope) -> Result<Vec<Finding>, MirrorError> {
     let clusters = &mut Clusters::connect(&scope.source, &scope.target, Duration::ZERO)?;
     let survey = Survey::new(clusters, &scope.topics)?;
-    let mut findings = check_risks(clusters, &survey, &scope.topic_options, scope.copies_acls);
+    let mut findings = Findings::new(&scope.target_options);
+    check_risks(clusters, &survey, &scope.topic_options, scope.copies_acls, &mut findings);
     let result = check_topics(clusters, &survey, &scope.topics, &mut findings);
     findings.add_failure("topics", Risk::Differs, result);
     let result = check_late_writes(clusters, &scope.topics, &mut findings);
@@ -121,33 +141,42 @@ pub fn check(scope: &MirrorScope) -> Result<Vec<Finding>, MirrorError> {
 }
 
 /// Returns the findings that a promotion of these topics must accept, and those that would lock their clients out.
-pub(crate) fn check_promotion(clusters: &mut Clusters, topics: Vec<String>) -> Vec<Finding> {
-    let mut findings = Findings::default();
+pub(crate) fn check_promotion(clusters: &mut Clusters, topics: Vec<String>, target_options: &[String]) -> Vec<Finding> {
+    let mut findings = Findings::new(target_options);
     match Survey::new(clusters, &TopicSelection { names: topics, ..TopicSelection::default() }) {
-        Ok(survey) => findings = check_risks(clusters, &survey, &TopicOptions::default(), false),
+        Ok(survey) => check_risks(clusters, &survey, &TopicOptions::default(), false, &mut findings),
         Err(error) => findings.add_failure("topics", Risk::LosesRecords, Err(error)),
     }
-    findings.0.retain(|finding| finding.risk != Risk::Differs || access::LOCKOUTS.contains(&finding.id.as_str()));
+    findings.list.retain(|finding| finding.risk != Risk::Differs || access::LOCKOUTS.contains(&finding.id.as_str()));
     findings.worst_first()
 }
 
-/// Returns the findings for a promotion whose source cannot be compared.
-pub(crate) fn check_without_source(target: &mut ClusterClient, topics: &[String]) -> Vec<Finding> {
-    let mut findings = Findings::default();
-    let result = configs::check_default_retention(target, topics, &mut findings);
+/// Lists the configs that a promotion will set on topics whose source cannot be compared.
+pub(crate) fn check_without_source(
+    target: &mut ClusterClient,
+    topics: &BTreeSet<String>,
+    target_options: &[String],
+) -> Vec<Finding> {
+    let mut findings = Findings::new(target_options);
+    let planned = protective_configs(target, topics);
+    let result = planned.map(|planned| configs::report_protective_configs(&planned, &mut findings));
     findings.add_failure("topic configs", Risk::LosesRecords, result);
-    findings.0
+    findings.list
 }
 
 /// Runs the checks whose findings can keep a topic from being promoted.
-fn check_risks(clusters: &mut Clusters, survey: &Survey, options: &TopicOptions, copies_acls: bool) -> Findings {
-    let mut findings = Findings::default();
-    let result = configs::check_topics(clusters, survey, options, &mut findings);
+fn check_risks(
+    clusters: &mut Clusters,
+    survey: &Survey,
+    options: &TopicOptions,
+    copies_acls: bool,
+    findings: &mut Findings,
+) {
+    let result = configs::check_topics(clusters, survey, options, findings);
     findings.add_failure("topic configs", Risk::LosesRecords, result);
-    configs::check_replication_factors(survey, options, &mut findings);
-    let result = access::check_acls(clusters, survey, copies_acls, &mut findings);
+    configs::check_replication_factors(survey, options, findings);
+    let result = access::check_acls(clusters, survey, copies_acls, findings);
     findings.add_failure("ACLs", Risk::WidensAccess, result);
-    findings
 }
 
 /// Lists the topics of the source that get no copy.
