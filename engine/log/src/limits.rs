@@ -20,6 +20,9 @@ pub const JOURNAL_FILES_MAX: usize = 16;
 /// The number of needed journal files beyond which logs write their partly filled chunks to free the oldest file.
 pub const JOURNAL_FILES_BEFORE_WRITE_BEHIND: usize = 12;
 
+/// How long a journal keeps the batches that were written to it, apart from the time to write their segments.
+pub const JOURNAL_PURGE_INTERVAL: std::time::Duration = std::time::Duration::from_mins(1);
+
 /// The size at which a journal record takes no further logs. Those go into the next record.
 pub const JOURNAL_RECORD_BYTES: usize = 1024 * 1024;
 

@@ -170,6 +170,25 @@ impl Disk {
             self.write_torn(node, position, bytes, random);
             return Err(error);
         }
+        self.write_whole(node, position, bytes)
+    }
+
+    /// Like [`Self::write`], through the page cache. If the write fails, a prefix of it is still applied.
+    pub(crate) fn write_buffered(
+        &mut self,
+        node: Inode,
+        position: u64,
+        bytes: &[u8],
+        random: &mut Random,
+    ) -> io::Result<()> {
+        if let Err(error) = check_fault(&mut self.write_fault, self.paths.get(&node)) {
+            self.write_prefix(node, position, bytes, random);
+            return Err(error);
+        }
+        self.write_whole(node, position, bytes)
+    }
+
+    fn write_whole(&mut self, node: Inode, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.check_space(node, position + u64::from_usize(bytes.len()))?;
         self.file_mut(node)?.write(position, bytes);
         Ok(())
@@ -193,6 +212,15 @@ impl Disk {
             for part in parts {
                 file.write(position + u64::from_usize(part.start), &bytes[part]);
             }
+        }
+    }
+
+    /// Like [`Self::write_torn`] for a write to the page cache, which the kernel copies in order.
+    pub(crate) fn write_prefix(&mut self, node: Inode, position: u64, bytes: &[u8], random: &mut Random) {
+        let parts = torn_write_ranges(position, bytes.len(), random);
+        let len = parts.iter().fold(0, |len, part| if part.start == len { part.end } else { len });
+        if let (Ok(file), 1..) = (self.file_mut(node), len) {
+            file.write(position, &bytes[..len]);
         }
     }
 

@@ -87,7 +87,9 @@ impl State {
             }
             Op::WriteBuffered { file, bytes, position } => {
                 let (node, writable) = self.file(shard, &file);
-                ("write", Outcome::Done(writable.and_then(|()| self.write(shard, node, position, &bytes))))
+                let disk = &mut self.machines[self.shards[shard].machine_id.0].disk;
+                let done = writable.and_then(|()| disk.write_buffered(node, position, &bytes, &mut self.random));
+                ("write", Outcome::Done(done))
             }
             Op::Sync { file } => {
                 let (node, _) = self.file(shard, &file);
@@ -127,7 +129,7 @@ impl State {
             }
             Op::WriteBuffered { file, bytes, position } => {
                 let Resource::File { node, writable: true } = self.resource(shard, file) else { return };
-                self.machines[site.0].disk.write_torn(node, *position, bytes, &mut self.random);
+                self.machines[site.0].disk.write_prefix(node, *position, bytes, &mut self.random);
             }
             Op::Truncate { file, len } if self.random.ratio(1, 2) => {
                 let Resource::File { node, writable: true } = self.resource(shard, file) else { return };

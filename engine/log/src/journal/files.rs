@@ -20,24 +20,33 @@ pub(super) struct LiveFile {
     /// Whether durable entries have been written since the last sync began.
     pub(super) needs_sync: bool,
     has_requested_writes: bool,
+    is_stale: bool,
+}
+
+pub(super) struct FreeFile {
+    pub(super) file: File,
+    /// Whether the file has batches that a purge has yet to remove. Overwriting it may leave some of them.
+    pub(super) is_stale: bool,
 }
 
 #[derive(Default)]
 pub(super) struct JournalFiles {
     /// Oldest first. Records are appended to the last one.
     live: VecDeque<LiveFile>,
-    free: Vec<File>,
+    free: Vec<FreeFile>,
+    /// The free file that is being truncated.
+    purging: Option<File>,
 }
 
 impl JournalFiles {
     /// Returns the number of files on disk.
     pub(super) fn count(&self) -> usize {
-        self.live.len() + self.free.len()
+        self.live.len() + self.free.len() + usize::from(self.purging.is_some())
     }
 
     /// Returns whether every file is live and no other may be created.
     pub(super) fn is_full(&self) -> bool {
-        self.live.len() >= JOURNAL_FILES_MAX
+        self.free.is_empty() && self.count() >= JOURNAL_FILES_MAX
     }
 
     /// Returns the file to which records are appended, or `None` before the first record.
@@ -50,12 +59,42 @@ impl JournalFiles {
         self.live.front().map_or(0, |oldest| oldest.first_sequence)
     }
 
-    pub(super) fn take_free(&mut self) -> Option<File> {
-        self.free.pop()
+    /// Returns the file that was freed last, but a stale one only if no other can be had.
+    pub(super) fn take_free(&mut self) -> Option<FreeFile> {
+        match self.free.iter().rposition(|free| !free.is_stale) {
+            Some(position) => Some(self.free.remove(position)),
+            None if self.count() < JOURNAL_FILES_MAX => None,
+            None => self.free.pop(),
+        }
+    }
+
+    /// Begins a purge of all files.
+    pub(super) fn mark_stale(&mut self) {
+        self.free.iter_mut().for_each(|free| free.is_stale = true);
+        self.live.iter_mut().for_each(|live| live.is_stale = true);
+    }
+
+    pub(super) fn has_stale(&self) -> bool {
+        self.live.iter().any(|live| live.is_stale) || self.free.iter().any(|free| free.is_stale)
+    }
+
+    pub(super) fn is_current_stale(&self) -> bool {
+        self.live.back().is_some_and(|current| current.is_stale)
+    }
+
+    /// Returns a free file to truncate, which is not reused until [`Self::end_purge`].
+    pub(super) fn begin_purge(&mut self) -> Option<File> {
+        let position = self.free.iter().position(|free| free.is_stale)?;
+        self.purging = Some(self.free.remove(position).file);
+        self.purging.clone()
+    }
+
+    pub(super) fn end_purge(&mut self, is_stale: bool) {
+        self.free.extend(self.purging.take().map(|file| FreeFile { file, is_stale }));
     }
 
     /// Makes `file` the current file.
-    pub(super) fn begin(&mut self, file: File, first_sequence: u64) {
+    pub(super) fn begin(&mut self, FreeFile { file, is_stale }: FreeFile, first_sequence: u64) {
         self.live.push_back(LiveFile {
             file,
             first_sequence,
@@ -63,11 +102,12 @@ impl JournalFiles {
             pins: Vec::new(),
             needs_sync: false,
             has_requested_writes: false,
+            is_stale,
         });
     }
 
     /// Frees the oldest files that no log needs any more. If many remain, the logs that pin the oldest ones are asked
-    /// to write their segments, so that a file is free by the time it is needed.
+    /// to write their segments, so that a file is free by the time it is needed. So are those that pin a stale file.
     pub(super) fn reclaim(&mut self) {
         while self.live.len() > 1 {
             let pins = &mut self.live[0].pins;
@@ -75,11 +115,13 @@ impl JournalFiles {
             if !pins.is_empty() {
                 break;
             }
-            self.free.extend(self.live.pop_front().map(|oldest| oldest.file));
+            self.free.extend(self.live.pop_front().map(|LiveFile { file, is_stale, .. }| FreeFile { file, is_stale }));
         }
         let overdue = self.live.len().saturating_sub(JOURNAL_FILES_BEFORE_WRITE_BEHIND);
-        for file in self.live.iter_mut().take(overdue) {
-            if !std::mem::replace(&mut file.has_requested_writes, true) {
+        // The pins of the current file are not final.
+        let finished = self.live.len().saturating_sub(1);
+        for (position, file) in self.live.iter_mut().enumerate().take(finished) {
+            if (position < overdue || file.is_stale) && !std::mem::replace(&mut file.has_requested_writes, true) {
                 file.pins.iter().for_each(JournalPin::request_release);
             }
         }

@@ -98,16 +98,42 @@ impl RecordBuilder {
     /// overwrite them. To write only a part of an evicted page, the kernel would first read it, which stalls the shard.
     pub(super) fn finish(&mut self, header: RecordHeader, position: usize) -> (Bytes, usize) {
         self.reserve_header();
-        let length = u32::try_from(self.buffer.len() - HEADER_BYTES).expect("a record is smaller than a segment");
-        let mut fields = &mut self.buffer[..HEADER_BYTES];
+        self.complete_header(0, header);
+        self.take(position)
+    }
+
+    /// Like [`Self::finish`], but an empty record with `seal_sequence` follows. A write that a crash interrupts has only
+    /// its first bytes, so if the seal is valid and the record is not, the record is corrupt rather than torn.
+    pub(super) fn finish_with_seal(
+        &mut self,
+        header: RecordHeader,
+        seal_sequence: u64,
+        position: usize,
+    ) -> (Bytes, usize) {
+        self.reserve_header();
+        self.complete_header(0, header);
+        let seal_start = self.buffer.len();
+        self.buffer.put_bytes(0, HEADER_BYTES);
+        self.complete_header(seal_start, RecordHeader { sequence: seal_sequence, ..header });
+        self.take(position)
+    }
+
+    /// Fills in the header of the record that extends from `start` to the end of the buffer.
+    fn complete_header(&mut self, start: usize, header: RecordHeader) {
+        let record = &mut self.buffer[start..];
+        let length = u32::try_from(record.len() - HEADER_BYTES).expect("a record is smaller than a segment");
+        let mut fields = &mut record[..HEADER_BYTES];
         fields.put_u64(header.journal.0);
         fields.put_u32(0);
         fields.put_u8(VERSION);
         fields.put_u32(length);
         fields.put_u64(header.sequence);
         fields.put_u64(header.first_live);
-        let crc = crc32c(&self.buffer[CRC_END..]);
-        self.buffer[CRC_START..CRC_END].copy_from_slice(&crc.to_be_bytes());
+        let crc = crc32c(&record[CRC_END..]);
+        record[CRC_START..CRC_END].copy_from_slice(&crc.to_be_bytes());
+    }
+
+    fn take(&mut self, position: usize) -> (Bytes, usize) {
         let len = self.buffer.len();
         if position + len > position.next_multiple_of(BLOCK) {
             self.buffer.resize((position + len).next_multiple_of(BLOCK) - position, 0);

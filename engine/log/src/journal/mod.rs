@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `format` | Records and entries |
 //! | `files` | The bounded set of files, and their reuse |
+//! | `purge` | Emptying the files, so that deleted records do not remain in them |
 //! | `fence` | Excluding discarded records from replay |
 //! | `replay` | Copying the entries into the segments after a crash |
 //!
@@ -17,11 +18,13 @@
 //!   on the order of records or on which shard owned the log.
 //! - A file is overwritten only after a record has declared its records obsolete. After a process crash, a missing live
 //!   record therefore means corruption.
+//! - An empty record follows each one with entries in the same write, so the same holds for the last of those.
 //! - The journal never blocks a log. While it is full, logs write to their segments directly.
 
 mod fence;
 mod files;
 mod format;
+mod purge;
 mod replay;
 
 use std::cell::{Cell, RefCell};
@@ -49,7 +52,7 @@ use crate::metrics::LogMetrics;
 use crate::tail::{Commit, JournalPin, LogWriter, WriteQueue};
 use crate::{DISK_FULL_RETRY_INTERVAL, DiskFullFlag};
 use fence::NextSequence;
-use files::JournalFiles;
+use files::{FreeFile, JournalFiles};
 use format::{JournalId, RecordHeader};
 
 /// The journal of one shard in one log directory.
@@ -64,6 +67,7 @@ pub struct Journal {
     /// The logs that have batches to commit. Each log is here at most once.
     queued: RefCell<VecDeque<Weak<LogWriter>>>,
     has_queued: Notify,
+    has_new_entries: Notify,
     /// Held while files are created, written or removed.
     write_lock: LocalMutex,
     /// The commits that wait for the next sync. A log has at most one for `flush.messages` and one for `flush.ms`.
@@ -105,6 +109,7 @@ impl Journal {
             registry,
             queued: RefCell::default(),
             has_queued: Notify::default(),
+            has_new_entries: Notify::default(),
             write_lock: LocalMutex::default(),
             unsynced: RefCell::default(),
             has_unsynced: Notify::default(),
@@ -118,6 +123,7 @@ impl Journal {
         });
         spawn(TaskPriority::Foreground, journal.clone().run_commit_loop()).detach();
         spawn(TaskPriority::Foreground, journal.clone().run_sync_loop()).detach();
+        spawn(TaskPriority::Background, purge::run(journal.clone())).detach();
         journal
     }
 
@@ -214,6 +220,7 @@ impl Journal {
         }
         self.collect_group(record, group);
         if !group.is_empty() {
+            self.has_new_entries.notify();
             self.write_record(record).await?;
         }
         if group.iter().any(Commit::is_durable) {
@@ -240,6 +247,11 @@ impl Journal {
         if self.files.borrow_mut().current().is_some_and(|current| current.end < self.file_bytes) {
             return Ok(true);
         }
+        self.begin_next_file().await
+    }
+
+    /// Returns `false` if every file is live. The caller must hold the write lock.
+    async fn begin_next_file(&self) -> io::Result<bool> {
         if !self.keeps_all_records.get() {
             self.files.borrow_mut().reclaim();
         }
@@ -253,7 +265,7 @@ impl Journal {
                 self.write_record(&mut RecordBuilder::default()).await?;
                 file
             }
-            None => self.create_file().await?,
+            None => FreeFile { file: self.create_file().await?, is_stale: false },
         };
         self.files.borrow_mut().begin(file, self.next_sequence.get());
         Ok(true)
@@ -276,7 +288,11 @@ impl Journal {
             let header = RecordHeader { journal: self.id, sequence, first_live: files.first_live() };
             let current = files.current().expect("the journal has a file");
             let position = current.end;
-            let (bytes, len) = record.finish(header, position);
+            let (bytes, len) = if record.len() == 0 {
+                record.finish(header, position)
+            } else {
+                record.finish_with_seal(header, self.next_sequence.advance(), position)
+            };
             current.end += len;
             self.metrics.journal_bytes.add(u64::from_usize(len));
             (current.file.clone(), bytes, u64::from_usize(position))

@@ -13,6 +13,7 @@ use super::harness::{
     wait_until_written,
 };
 use crate::journal::replay;
+use crate::limits::JOURNAL_PURGE_INTERVAL;
 use crate::log_dir::{PartitionDir, delete_partition};
 use crate::{
     AppendError, DiskFullFlag, Journal, JournalRegistry, Log, LogConfig, LogError, LogResources, RecoveryInfo,
@@ -383,34 +384,72 @@ fn journals_of_several_shards_replay_into_one() {
     assert!(recover(&site, Crash::Kill, 3).iter().all(|(end, _)| *end == offset(2)));
 }
 
-/// Commits five records of equal size, and then overwrites one byte of the record with this index.
-fn corrupt_record(index: usize) -> TestMachine {
-    let site = TestMachine::new(12);
-    site.run(async {
+/// Commits five records of equal size. Returns the journal's file, and the size of a record with its seal.
+fn commit_five(site: &TestMachine) -> (String, usize) {
+    let bytes = site.run(async {
         let log = open_one(LogConfig::default()).await;
         for number in 0..5 {
             append(&log, &batch(1, 300, number)).await;
         }
+        log.resources().journal.metrics.journal_bytes.value()
     });
+    (journal_files(site).remove(0), usize::try_from(bytes).unwrap() / 5)
+}
+
+/// Commits five records, and then flips one bit in byte `byte` of the record with this index.
+fn corrupt_record(index: usize, byte: usize) -> TestMachine {
+    let site = TestMachine::new(12);
+    let (path, record_len) = commit_five(&site);
     let disk = site.machine.disk();
-    let path = journal_files(&site).remove(0);
-    let content = disk.content(&path).unwrap();
-    // Every record begins with the journal's ID.
-    let record_len = 1 + content[1..].windows(8).position(|id| id == &content[..8]).unwrap();
-    let position = record_len * index + 20;
-    disk.corrupt(&path, u64::from_usize(position), &[0xff]).unwrap();
+    let position = record_len * index + byte;
+    disk.corrupt(&path, u64::from_usize(position), &[disk.content(&path).unwrap()[position] ^ 1]).unwrap();
     site
 }
 
 #[test]
 fn replay_stops_at_a_torn_final_record() {
-    assert_eq!(recover(&corrupt_record(4), Crash::Kill, 1)[0].0, offset(4));
+    let site = TestMachine::new(12);
+    let (path, record_len) = commit_five(&site);
+    site.machine.disk().corrupt(&path, u64::from_usize(5 * record_len - 100), &[0; 100]).unwrap();
+    assert_eq!(recover(&site, Crash::Kill, 1)[0].0, offset(4));
+}
+
+/// The load is idle after its first records, trickles, or reuses the files.
+#[test]
+fn batches_leave_the_journal_in_time_and_stay_in_their_log() {
+    let durable = LogConfig { flush_messages: Some(1), ..LogConfig::default() };
+    for (config, later_bytes) in [(LogConfig::default(), 0), (durable, 10), (LogConfig::default(), 3000)] {
+        let site = TestMachine::new(14);
+        let end = site.run(async move {
+            let log = open_one(config).await;
+            for _ in 0..60 {
+                append(&log, &batch(1, 1500, 0)).await;
+            }
+            let until = sakia_io::now() + JOURNAL_PURGE_INTERVAL + Duration::from_secs(5);
+            while sakia_io::now() < until {
+                if later_bytes > 0 {
+                    log.append_as_leader(&batch(1, later_bytes, 0), epoch(0), 0).unwrap();
+                }
+                sakia_io::sleep(Duration::from_millis(500)).await;
+            }
+            log.written_offset()
+        });
+        // Only the first batches have this length field, which is followed by their leader epoch and magic byte.
+        let first = batch(1, 1500, 0);
+        let needle = [&first.bytes()[8..12], &[0, 0, 0, 0, 2]].concat();
+        let has_needle = |path: &String| site.machine.disk().content(path).unwrap().windows(9).any(|at| at == needle);
+        assert!(!journal_files(&site).iter().any(has_needle), "{later_bytes}");
+        assert!(has_needle(&format!("/data/orders-0/{:020}.log", 0)));
+        let crash = if config.flush_messages.is_some() { Crash::PowerLoss } else { Crash::Kill };
+        assert_eq!(recover(&site, crash, 1)[0].0, end);
+    }
 }
 
 #[test]
 fn corrupt_record_is_reported_as_data_loss_until_the_controller_knows() {
-    for index in 0..4 {
-        let site = corrupt_record(index);
+    // The bytes of the last record are in its journal ID, its length, its sequence number and its batch.
+    for (index, byte) in [(0, 20), (1, 20), (3, 20), (4, 0), (4, 14), (4, 20), (4, 200)] {
+        let site = corrupt_record(index, byte);
         // The report survives a second restart, although the journal is gone by then.
         restart(&site, Crash::Kill);
         restart(&site, Crash::Kill);
