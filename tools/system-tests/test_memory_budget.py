@@ -3,6 +3,7 @@
 import contextlib
 import re
 import struct
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,6 +15,7 @@ from support.protocol import batches
 from support.protocol.client import APIS_BY_NAME, CLOSED, TIMED_OUT, Connection, encode_frame
 from support.protocol.errors import MESSAGE_TOO_LARGE, NONE, REQUEST_TIMED_OUT
 from support.security import STANDARD_AUTHORIZER
+from support.wait import wait_for
 
 ENTRIES = 262_000
 TIMEOUT = 300
@@ -157,6 +159,32 @@ def test_short_lived_idempotent_producers(sandbox):
         assert write_as_producers(client, topic, range(100), 32, 0) == oldest
         assert {code for code, _ in write_as_producers(client, topic, range(100), 32, 1)} == {NONE}
     assert_within_budget(broker, 128)
+
+
+def test_crash_revives_no_expired_producer(sandbox):
+    config = {"producer.id.expiration.ms": 1000, "producer.id.expiration.check.interval.ms": 500}
+    broker = start_broker(sandbox, 128, config)
+    cluster = broker.cluster
+
+    def state_bytes():
+        return cluster.metric_by_label("sakia_shard_memory_bytes", "pool", nodes=[1])["producer_state"]
+
+    def write_one():
+        with Connection(cluster.address(1), TIMEOUT) as client:
+            return write_as_producers(client, "flooded", [99_999], 1, 0)[0][0] == NONE
+
+    with broker.connect(timeout=TIMEOUT) as client:
+        client.create_topic_and_wait("flooded", [[1]] * 4)
+        write_as_producers(client, "flooded", range(20_000), 4, 0)
+    time.sleep(3)
+    wait_for("the producers to expire", lambda: state_bytes() < 10_000, 30)
+    cluster.kill(1)
+    cluster.start(1, {"producer.id.expiration.check.interval.ms": 600_000})
+    cluster.wait_until_ready()
+    wait_for("a write to succeed", write_one, 30)
+    # The gauge is published every second.
+    time.sleep(3)
+    assert state_bytes() < 10_000
 
 
 @pytest.mark.parametrize("producers, partitions, shards", [(1000, 200, 1), (5000, 200, 3), (300_000, 1, 3)])

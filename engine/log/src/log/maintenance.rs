@@ -13,7 +13,6 @@ use super::{Log, Parts};
 use crate::deletion::PendingDeletion;
 use crate::files::read_if_exists;
 use crate::limits::SMALL_SEGMENT_BYTES;
-use crate::producers::replay::producers_at;
 use crate::retention::{RetentionDecision, decide};
 use crate::segment::{FileKind, Position, Segment};
 use crate::segments::{LogPosition, remove_segment};
@@ -128,8 +127,7 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the producer snapshot for a segment's end offset. Backfilled segments have none, so it is built on
-    /// demand.
+    /// Returns the producer snapshot at `end`. It is built on demand inside a segment and after a backfilled one.
     ///
     /// # Errors
     /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the snapshot, or the data needed to build it, cannot be
@@ -150,8 +148,14 @@ impl Log {
         if end > self.written_offset() {
             return Err(self.not_written(end));
         }
-        let encoded = producers_at(&self.0.reader, end).await?.walk(snapshot::encode).await;
-        self.0.store.replace_file(&file, encoded.clone()).await?;
+        let encoded = self.producers_at(end).await?.walk(snapshot::encode).await;
+        if self.0.store.segments().get(end).is_some() {
+            match self.0.store.replace_file(&file, encoded.clone()).await {
+                // The caller is copying a segment, which frees space.
+                Ok(()) | Err(LogError::DiskFull(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
         Ok(encoded.into())
     }
 
@@ -244,6 +248,15 @@ impl Log {
     /// Returns the size of the active segment, which cannot be evicted.
     pub fn active_segment_bytes(&self) -> u64 {
         self.0.store.segments().active().end.in_file()
+    }
+
+    pub fn active_segment_base_offset(&self) -> Offset {
+        self.0.store.segments().active().base
+    }
+
+    /// Returns the wall clock time (ms) at which the active segment was begun.
+    pub fn active_segment_created_ms(&self) -> i64 {
+        self.0.store.segments().active().created_ms
     }
 
     /// Rolls the active segment unless it is empty, so that it can be copied and evicted.

@@ -74,12 +74,13 @@ use crate::files::create_dir_durably;
 use crate::health::{LogHealth, LogId};
 use crate::limits::PRODUCERS_PER_LOG_MAX;
 use crate::producers::aborted::TxnIndexes;
+use crate::producers::replay::producers_at;
 use crate::producers::{
-    ProducerError, ProducerMemory, ProducerMemoryShare, ProducerState, ProducerStateManager, SequenceCheck,
+    Expiration, ProducerError, ProducerMemory, ProducerMemoryShare, ProducerState, ProducerStateManager, SequenceCheck,
 };
 use crate::read::{LogReader, ReadBounds, TimestampSearch, salvage_batches};
 use crate::recovery::{LogState, recover};
-use crate::segment::{Position, Segment, SegmentStage};
+use crate::segment::{Position, Segment, SegmentStage, millis};
 use crate::segments::{Durability, LogFlusher, LogSegments, LogStartFile, SegmentStore};
 use crate::tail::{AppendContext, LogWriter};
 use crate::walk::walk;
@@ -763,15 +764,42 @@ impl Log {
     /// Removes producers that have been idle for longer than `expiration` and have not appended since the previous
     /// check. Kafka runs this check every ten minutes.
     pub async fn expire_producers(&self, now_ms: i64, expiration: Duration) {
+        let Parts { producers, store, .. } = &*self.0;
         let end = self.log_end_offset();
+        let truncations = store.segments().truncations;
+        let recent = producers.borrow().last_expiration_offset;
+        let check = Expiration { recent, cutoff_ms: now_ms.saturating_sub(millis(expiration)) };
+        let mut has_expired = false;
         let mut next = Some(ProducerId::ZERO);
         while let Some(from) = next {
-            next = self.0.producers.borrow_mut().expire(from, now_ms, expiration);
+            let before = self.producer_ids();
+            next = check.apply_to_page(&mut producers.borrow_mut().state, from);
+            has_expired |= self.producer_ids() < before;
             self.0.producer_share.resize(self.with_producers(ProducerState::bytes));
             maybe_yield().await;
+            if store.segments().truncations != truncations {
+                return;
+            }
         }
-        // The log may have been truncated in the meantime.
-        self.0.producers.borrow_mut().last_expiration_offset = end.min(self.log_end_offset());
+        producers.borrow_mut().last_expiration_offset = end;
+        if has_expired
+            && let Ok(_maintenance) = store.lock_for_maintenance().await
+            && store.segments().truncations == truncations
+        {
+            producers.borrow_mut().recorded_expiration = Some(check);
+            // A full disk leaves the previous check in place, and any other failure is reported to the listener.
+            let _ = store.offline_on_error(check.write(self.dir()).await);
+        }
+    }
+
+    /// Rebuilds the producer state at offset `end`, without the producers that have expired.
+    async fn producers_at(&self, end: Offset) -> Result<ProducerState, LogError> {
+        let mut state = producers_at(&self.0.reader, end).await?;
+        let recorded = self.0.producers.borrow().recorded_expiration;
+        if let Some(check) = recorded.filter(|check| check.recent <= end) {
+            check.apply(&mut state).await;
+        }
+        Ok(state)
     }
 
     /// Returns whether a batch comes from a client that the log does not know yet. Markers and the other batches of

@@ -15,8 +15,7 @@ use super::{Log, Parts};
 use crate::cleaner::CleanedSegment;
 use crate::cleaner::swap::swap_files;
 use crate::epochs::LeaderEpochs;
-use crate::producers::ProducerState;
-use crate::producers::replay::producers_at;
+use crate::producers::{Expiration, ProducerState};
 use crate::segments::reset::{commit_reset, complete_reset, may_be_committed};
 use crate::segments::{LogPosition, TruncationPoint};
 use crate::txn_index::TxnIndex;
@@ -98,7 +97,7 @@ impl Log {
     async fn plan_truncation(&self, to: Offset) -> Result<TruncationPlan, LogError> {
         let point = self.0.store.find_truncation_point(to).await?;
         let partial_block = self.0.store.read_partial_block(point.end).await?;
-        let producers = producers_at(&self.0.reader, point.end.offset).await?;
+        let producers = self.producers_at(point.end.offset).await?;
         let txn_index = self.0.txn_indexes.truncated_txn_index(point.end.segment, point.end.offset).await?;
         Ok(TruncationPlan { point, partial_block, producers, txn_index })
     }
@@ -118,6 +117,7 @@ impl Log {
         reader.disk_reads.invalidate_all();
 
         self.debug_assert_offsets();
+        self.forget_expiration_above(end.offset).await?;
         cleaner.truncate(store, end.offset).await?;
         store.truncate_files(end, &removed, self.with_epochs(EpochCache::encode)).await?;
         store.offline_on_error(self.0.log_start_file.lower_to(store.dir(), self.log_start_offset()).await)
@@ -180,9 +180,15 @@ impl Log {
         reader.disk_reads.invalidate_all();
 
         self.debug_assert_offsets();
+        self.forget_expiration_above(reset.at).await?;
         cleaner.truncate(store, Offset::ZERO).await?;
         store.offline_on_error(complete_reset(store.dir(), reset.at).await)?;
         store.offline_on_error(self.0.log_start_file.write(store.dir(), reset.start).await)
+    }
+
+    async fn forget_expiration_above(&self, end: Offset) -> Result<(), LogError> {
+        let forgotten = self.0.producers.borrow_mut().recorded_expiration.take_if(|check| check.recent > end);
+        if forgotten.is_some() { self.0.store.offline_on_error(Expiration::remove(self.dir()).await) } else { Ok(()) }
     }
 
     fn replace_producers(&self, state: ProducerState, end: Offset, retained_end: Offset) {

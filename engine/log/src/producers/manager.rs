@@ -3,15 +3,13 @@
 //! This module performs no I/O. See docs/design/transactions.md.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use sakia_protocol::batch::{BatchHeader, CheckedBatch, headers};
-use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
+use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, VerificationGuard};
 
-use super::{AbortedTxn, CompletedTxn, ProducerError, ProducerState};
+use super::{AbortedTxn, CompletedTxn, Expiration, ProducerError, ProducerState};
 use crate::limits::UNREPLICATED_TXNS_MAX;
-use crate::segment::millis;
 
 /// What a leader must check about a batch's transaction before it appends the batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -45,12 +43,14 @@ pub(crate) struct ProducerStateManager {
     unreplicated: VecDeque<(Offset, Offset)>,
     /// The log end offset at the last expiration check, or when the log was opened.
     pub(crate) last_expiration_offset: Offset,
+    /// The check that the partition directory may record.
+    pub(crate) recorded_expiration: Option<Expiration>,
 }
 
 impl ProducerStateManager {
     /// Begins with the producer state at offset `end`.
     pub(crate) fn new(state: ProducerState, end: Offset) -> Self {
-        Self { state, unreplicated: VecDeque::new(), last_expiration_offset: end }
+        Self { state, unreplicated: VecDeque::new(), last_expiration_offset: end, recorded_expiration: None }
     }
 
     pub(crate) fn check_origin(
@@ -102,11 +102,6 @@ impl ProducerStateManager {
 
     pub(crate) fn on_high_watermark(&mut self, high_watermark: Offset) {
         self.unreplicated.drain(..self.count_markers_below(high_watermark));
-    }
-
-    /// Removes idle producers that have not appended since the previous check. See [`ProducerState::expire`].
-    pub(crate) fn expire(&mut self, from: ProducerId, now_ms: i64, expiration: Duration) -> Option<ProducerId> {
-        self.state.expire(from, now_ms, millis(expiration), self.last_expiration_offset)
     }
 
     /// Continues with `state` at offset `end`, and forgets the transactions whose markers are not below `retained_end`.

@@ -16,9 +16,10 @@
 //!
 //! `manager` holds the state at the log end offset, and `replay` rebuilds it at an earlier offset from a [`snapshot`].
 //! `aborted` searches the segments' [`txn_index`]. `table` stores the producers compactly, and `memory` bounds the
-//! state of all logs of a broker.
+//! state of all logs of a broker. `expiration` keeps a rebuilt state from having producers that had expired.
 
 pub(crate) mod aborted;
+mod expiration;
 mod manager;
 mod memory;
 pub(crate) mod replay;
@@ -34,6 +35,7 @@ use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 use smallvec::SmallVec;
 
+pub(crate) use expiration::{EXPIRATION_FILE, Expiration};
 pub(crate) use manager::ProducerStateManager;
 pub use manager::{AppendOrigin, has_transactional_batch};
 pub(crate) use memory::ProducerMemoryShare;

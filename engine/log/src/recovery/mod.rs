@@ -41,7 +41,7 @@ use crate::journal::RECORDS_LOST_FILE;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, SMALL_SEGMENT_BYTES, TAIL_CHUNK_BYTES_MAX};
 use crate::producers::aborted::read_or_remove;
 use crate::producers::replay::Replay;
-use crate::producers::{ProducerState, ProducerStateManager, snapshot};
+use crate::producers::{EXPIRATION_FILE, Expiration, ProducerState, ProducerStateManager, snapshot};
 use crate::segment::{FileKind, Position, Segment};
 use crate::segments::reset::{commit_reset, complete_reset, parse_reset_name};
 use crate::segments::{Durability, LOG_START_OFFSET_FILE, LogStartFile, read_index, remove_segment, write_index};
@@ -146,6 +146,7 @@ struct DirListing {
     /// The contents of the leader epoch checkpoint.
     epoch_file: Option<Vec<u8>>,
     has_cleaner_checkpoint: bool,
+    expiration: Option<Expiration>,
     log_start_file: LogStartFile,
     is_backfilling: bool,
     /// Whether the replay of the journal was incomplete.
@@ -205,9 +206,18 @@ pub(super) async fn recover(
     }
     let has_cleaner_checkpoint = found.has_cleaner_checkpoint;
     let log_start_file = found.log_start_file.clone();
+    let expiration = found.expiration;
     let recovery = Recovery { dir, topic, key, deleted_records, info, listing: found };
     let mut state = LogState { backfill_since_ms, log_start_file, ..recovery.run().await? };
     state.log_start_file.lower_to(dir, state.log_start_offset).await.map_err(failed)?;
+    match expiration {
+        Some(check) if check.recent > state.log_end_offset => Expiration::remove(dir).await.map_err(failed)?,
+        Some(check) => {
+            check.apply(&mut state.producers.state).await;
+            state.producers.recorded_expiration = Some(check);
+        }
+        None => {}
+    }
     if has_cleaner_checkpoint {
         state.cleaner = CleanerState::new(read_first_dirty(dir, state.log_end_offset).await.map_err(failed)?);
     }
@@ -269,6 +279,7 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
             None if name == CLEANER_CHECKPOINT_FILE => found.has_cleaner_checkpoint = true,
             None if name == EPOCH_FILE => found.epoch_file = read_if_exists(&dir.join(name)).await?,
             None if name == LOG_START_OFFSET_FILE => found.log_start_file = LogStartFile::read(dir).await?,
+            None if name == EXPIRATION_FILE => found.expiration = Expiration::read(dir).await?,
             None if name == BACKFILL_FILE => found.is_backfilling = true,
             None if LEFTOVER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) => leftovers.push(dir.join(name)),
             None => {}

@@ -80,6 +80,41 @@ fn active_producer_with_old_timestamps_does_not_expire() {
 }
 
 #[test]
+fn expired_producers_return_neither_after_a_crash_nor_after_a_truncation() {
+    let site = TestMachine::new(47);
+    let expire = async |log: &Log| log.expire_producers(wall_clock_ms(), Duration::from_hours(24)).await;
+    site.run(async move {
+        let log = open(LogConfig::default(), closed()).await;
+        for id in 0..200 {
+            append(&log, &produced(id, 0, 0, 1)).await;
+        }
+        expire(&log).await;
+        // Its timestamps are as old as those of the others, but it may still retry.
+        append(&log, &produced(200, 0, 0, 1)).await;
+        expire(&log).await;
+        append(&log, &produced(201, 0, 0, 1)).await;
+        assert_eq!(log.producer_ids(), 2);
+    });
+    let killed = RecoveryInfo { last_shutdown: crate::ShutdownKind::Killed, ..RecoveryInfo::default() };
+    site.machine.crash(sakia_io::sim::Crash::Kill);
+    site.machine.power_on();
+    site.run(async move {
+        let log = open(LogConfig::default(), killed).await;
+        assert_eq!(log.producer_ids(), 2);
+        assert_eq!(log.append_as_leader(&produced(200, 0, 0, 1), epoch(0), 0).unwrap().kind, AppendKind::Duplicate);
+        log.truncate(offset(201)).await.unwrap();
+        assert_eq!(log.producer_ids(), 1);
+        // The check has not seen the producer that replaces these records.
+        log.truncate(offset(0)).await.unwrap();
+        append(&log, &produced(300, 0, 0, 1)).await;
+        append(&log, &batch(300, 1, 0)).await;
+    });
+    site.machine.crash(sakia_io::sim::Crash::Kill);
+    site.machine.power_on();
+    assert_eq!(site.run(async move { open(LogConfig::default(), killed).await.producer_ids() }), 1);
+}
+
+#[test]
 fn batch_larger_than_segment_is_rejected() {
     TestMachine::new(3).run(async {
         let log = open(small_segments(), closed()).await;
