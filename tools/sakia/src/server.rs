@@ -5,15 +5,14 @@
 //! start.
 
 use std::rc::Rc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::Receiver;
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
 
 use clap::Args;
 use sakia_admin::format::quantity;
 use sakia_broker::server::{
-    BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
-    start_combined, start_controller,
+    BrokerStart, ControllerStart, ExitReason, ServerHandle, StoreFactory, start_broker, start_combined,
+    start_controller,
 };
 use sakia_cli::error::CliError;
 use sakia_cli::properties::{SecretWatcher, ServerConfigArgs};
@@ -30,9 +29,6 @@ use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
 
 use crate::{drive_metrics, listeners, logging, pinning, private_dirs, process_metrics, starvation};
-
-/// The time limit for a clean shutdown. It is renewed while the broker keeps closing logs.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
 With --json, the log goes to standard output as one JSON object per line.
@@ -113,7 +109,6 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
         .map_err(CliError::failed)?;
     let running = start(config.clone())?;
     let stopper = running.stop_signal();
-    let progress = running.shutdown_progress();
     info!("{}", startup_message(&config));
     if let Some(pinning) = &pinning {
         pinning.log(&config);
@@ -131,7 +126,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
         .name("end".to_owned())
         .spawn(move || sender.send(ServerEvent::Ended(running.join())))
         .map_err(CliError::failed)?;
-    wait(&events, &progress, || stopper.raise())
+    wait(&events, || stopper.raise())
 }
 
 fn start(config: Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
@@ -219,35 +214,21 @@ enum ServerEvent {
     Ended(ExitReason),
 }
 
-/// Waits for the server to exit. Calls `stop` when a shutdown is requested, and fails if the shutdown times out.
-fn wait(events: &Receiver<ServerEvent>, progress: &ShutdownProgress, stop: impl Fn()) -> Result<(), CliError> {
-    let mut deadline: Option<Instant> = None;
-    let mut closed_logs = 0;
+/// Waits for the server to exit, and calls `stop` when a shutdown is requested. The server limits the steps of a
+/// shutdown that wait for other nodes, but takes as long as its disks need.
+fn wait(events: &Receiver<ServerEvent>, stop: impl Fn()) -> Result<(), CliError> {
+    let mut is_stopping = false;
     loop {
-        let event = match deadline {
-            None => events.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            Some(deadline) => events.recv_timeout(deadline.saturating_duration_since(Instant::now())),
-        };
-        match event {
+        match events.recv() {
             Ok(ServerEvent::Ended(ExitReason::Stopped)) => return Ok(()),
-            Ok(ServerEvent::Ended(ExitReason::Failed)) => {
+            Ok(ServerEvent::Ended(ExitReason::Failed)) | Err(_) => {
                 return Err(CliError::failed("stopped after a fatal error; see the log"));
             }
-            Ok(ServerEvent::Stop(_)) if deadline.is_some() => {}
+            Ok(ServerEvent::Stop(_)) if is_stopping => {}
             Ok(ServerEvent::Stop(reason)) => {
                 info!("shutdown requested ({reason})");
-                deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
+                is_stopping = true;
                 stop();
-            }
-            Err(_) if progress.closed_logs() > closed_logs => {
-                closed_logs = progress.closed_logs();
-                deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
-            }
-            Err(_) => {
-                let seconds = SHUTDOWN_TIMEOUT.as_secs();
-                return Err(CliError::failed(format!(
-                    "did not stop within {seconds} s; logs will be recovered on the next start"
-                )));
             }
         }
     }
@@ -278,7 +259,7 @@ mod tests {
             sender.send(ServerEvent::Stop("test")).expect("open");
             sender.send(ServerEvent::Ended(ended)).expect("open");
             let stop_calls = std::cell::Cell::new(0);
-            (wait(&events, &ShutdownProgress::default(), || stop_calls.set(stop_calls.get() + 1)), stop_calls.get())
+            (wait(&events, || stop_calls.set(stop_calls.get() + 1)), stop_calls.get())
         };
         assert!(matches!(end(ExitReason::Stopped), (Ok(()), 1)));
         assert!(matches!(end(ExitReason::Failed), (Err(CliError::Failed(_)), 1)));

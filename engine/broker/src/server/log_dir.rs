@@ -29,7 +29,6 @@ use tracing::warn;
 
 use super::error::ServerError;
 use super::{disk_reserve, eviction};
-use crate::server::SHUTDOWN_TIMEOUT;
 
 /// Capacity of the queue of checkpoint requests. Shards wait when it is full. One write completes all queued requests.
 pub(super) const MAX_CHECKPOINT_REQUESTS: usize = 256;
@@ -162,17 +161,13 @@ impl BrokerLogDir {
         }
     }
 
-    /// Stops the checkpoint loop and drops the queued requests. Returns `false` if a write in flight does not finish in
-    /// time.
+    /// Stops the checkpoint loop and drops the queued requests. Returns `false` if the directory has failed.
     ///
-    /// Waiting for that write keeps it from overlapping or overwriting the final checkpoint.
+    /// Waits for a write in flight, which must not overlap or overwrite the final checkpoint.
     pub(super) async fn stop_checkpoint_loop(&self, checkpoint_task: Task<()>) -> bool {
         self.closing.raise();
-        let is_stopped = timeout(SHUTDOWN_TIMEOUT, checkpoint_task).await.is_ok();
-        if !is_stopped {
-            warn!("timed out writing the checkpoint files; the next start will recover the logs");
-        }
-        is_stopped
+        checkpoint_task.await;
+        !self.state().has_failed()
     }
 }
 

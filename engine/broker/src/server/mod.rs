@@ -56,12 +56,11 @@ use crate::server::broker::run_broker;
 use crate::server::combined::run_combined;
 use crate::server::controller::run_controller;
 use crate::server::status::NodeStatus;
-pub use sakia_replica::replica_manager::ShutdownProgress;
+use sakia_replica::replica_manager::ShutdownProgress;
 use sakia_tiered::TieredStoreFactory;
 use threads::ThreadHandles;
 
-/// How long a step of a clean shutdown may make no progress. After that the process exits anyway, and the next start
-/// recovers the logs.
+/// How long a step of a clean shutdown may wait for anything but a disk. After that the shutdown continues anyway.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(sakia_replica::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
@@ -120,11 +119,6 @@ impl ServerHandle {
     /// Returns a signal that requests a clean shutdown when it is raised.
     pub fn stop_signal(&self) -> Signal {
         self.process.stop.clone()
-    }
-
-    /// Returns a handle that shows whether a long shutdown makes progress.
-    pub fn shutdown_progress(&self) -> ShutdownProgress {
-        self.process.progress.clone()
     }
 
     /// Returns a handle through which the process receives rotated credentials.

@@ -54,8 +54,8 @@ pub(super) fn start(
 
 /// Stops all shards in parallel and returns their final checkpoint entries for each of the log directories.
 ///
-/// Waits for as long as the shards keep closing logs, which they count in `progress`. Returns `None` if a shard hangs.
-/// The next start then recovers the logs.
+/// As in Kafka, this waits for as long as the disks need. Returns `None` if a shard has ended without closing its logs.
+/// The next start then recovers them.
 pub(super) async fn stop_shards(
     mailboxes: &Mailboxes,
     log_dirs: &LogDirs,
@@ -74,18 +74,14 @@ pub(super) async fn stop_shards(
         }
         Some(())
     };
-    let stalled = async {
+    let reporting = async {
         loop {
-            let closed_logs = progress.closed_logs();
             sleep(SHUTDOWN_TIMEOUT).await;
-            if progress.closed_logs() == closed_logs {
-                return;
-            }
             info!(closed_logs = progress.closed_logs(), "still closing logs");
         }
     };
-    if !matches!(either(stopping, stalled).await, Either::Left(Some(()))) {
-        warn!("timed out waiting for a shard to stop");
+    if !matches!(either(stopping, reporting).await, Either::<_, ()>::Left(Some(()))) {
+        warn!("a shard has stopped without closing its logs");
         return None;
     }
     Some(merged)

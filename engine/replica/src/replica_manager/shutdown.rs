@@ -15,7 +15,7 @@ use crate::shard::log_dir::{LogDirHandle, LogDirs};
 const CONCURRENT_CLOSES_MAX: usize = 32;
 
 /// The numbers of logs from which one sync of the file system replaces their own syncs, and up to which they share one.
-/// The upper bound keeps each sync short, because a shard that makes no progress is considered to hang.
+/// The upper bound keeps each sync short, so that the count of closed logs shows the progress.
 const SHARED_SYNC_LOGS_MIN: usize = 64;
 const LOGS_PER_FILE_SYSTEM_SYNC: usize = 1024;
 
