@@ -1,8 +1,11 @@
 """Volumes that are mounted again without a reboot, and volumes that are not mounted when a node starts."""
 
+import shutil
+import signal
 import time
 
 import pytest
+from confluent_kafka import KafkaException
 
 from support import messages
 from support.cluster import CONTROLLER, CommandError, ServerCluster, run_binary
@@ -74,6 +77,59 @@ def test_leader_whose_file_system_was_remounted_gives_way(sandbox, is_follower_k
         cluster.wait_for_isr([TOPIC], cluster.brokers)
     producer.wait_for_acks(100)
     verify_producer(cluster, producer)
+
+
+def assert_waits_for_intact_replica(cluster, producer):
+    start_and_wait(cluster, 1)
+    time.sleep(OBSERVATION_TIME)
+    with cluster.connect(1) as connection:
+        assert connection.produce(TOPIC, valid_batch())["error"] != 0
+    cluster.start(2)
+    cluster.wait_for_isr([TOPIC])
+    # The ISR is also complete just before the leader changes.
+    wait_for("a leader to serve the records", lambda: verify_producer(cluster, producer), 60, KafkaException)
+
+
+def test_older_copy_of_a_volume_does_not_truncate_an_intact_replica(sandbox):
+    cluster = ServerCluster(sandbox, {"remote.log.wal.storage.system.enable": "false"}).start_all()
+    producer = start_producer(cluster, [1, 2])
+    cluster.stop_node(1)
+    shutil.copytree(cluster.log_dir(1), sandbox.path / "snapshot")
+    start_and_wait(cluster, 1)
+    cluster.wait_for_isr([TOPIC])
+    producer.wait_for_acks(1000)
+    producer.finish()
+    cluster.stop_node(2)
+    cluster.stop_node(1)
+    shutil.rmtree(cluster.log_dir(1))
+    shutil.move(sandbox.path / "snapshot", cluster.log_dir(1))
+    assert_waits_for_intact_replica(cluster, producer)
+
+
+def test_wrong_bit_in_the_last_journal_record_does_not_truncate_an_intact_replica(sandbox):
+    cluster = ServerCluster(sandbox, {"remote.log.wal.storage.system.enable": "false"}).start_all()
+    producer = start_producer(cluster, [1, 2])
+    producer.finish()
+    for node in (2, 1):
+        cluster.kill(node)
+    journal = next(path for path in cluster.log_dir(1).rglob("*.journal") if TOPIC.encode() in path.read_bytes())
+    content = bytearray(journal.read_bytes())
+    content[content.rindex(TOPIC.encode()) + 20] ^= 1
+    journal.write_bytes(content)
+    assert_waits_for_intact_replica(cluster, producer)
+    assert "the journal is corrupt" in cluster.log(1)
+
+
+def test_stop_is_clean_although_the_disk_takes_long(sandbox):
+    cluster = ServerCluster(sandbox)
+    volume = start_with_volume(cluster, 1)
+    start_producer(cluster, [1, 2]).finish()
+    broker = cluster.processes[1]
+    with volume.frozen():
+        broker.popen.send_signal(signal.SIGTERM)
+        assert broker.wait(25) is None
+    assert broker.wait(30) == 0
+    assert (cluster.log_dir(1) / ".kafka_cleanshutdown").exists()
 
 
 def test_killing_all_brokers_in_private_mount_namespaces_is_no_unclean_restart(sandbox):

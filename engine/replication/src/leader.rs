@@ -398,17 +398,26 @@ impl LeaderState {
     ///
     /// In `object` mode the high watermark waits for no follower, so under continuous load none may ever reach it. A
     /// follower that was recently caught up then joins as well (R18).
+    ///
+    /// The high watermark stands still while the ISR is too small, so even a stalled follower has reached it. One that
+    /// lags enough to be removed again joins only if that commits records.
     pub fn maybe_expand_isr(&mut self, now: Duration) -> Option<IsrProposal> {
         let goal = |follower: &FollowerProgress| {
             let is_close_enough =
                 !self.ack_rule.waits_for_replicas() && follower.trails_by_at_most(self.candidate_lag_max() / 2, now);
             if is_close_enough { self.epoch_start } else { self.high_watermark.max(self.epoch_start) }
         };
+        let is_useful = |follower: &FollowerProgress| {
+            self.has_enough_replicas()
+                || follower.is_caught_up(self.written_offset, now, self.lag_max)
+                || (self.spare_replicas() == Some(-1) && follower.end() > Some(self.high_watermark))
+        };
         let joins = |follower: &&FollowerProgress| {
             !self.isr.contains(&follower.broker)
                 && !follower.is_silent_since_removal
                 && follower.live_epoch().is_some()
                 && follower.end().is_some_and(|end| end >= goal(follower))
+                && is_useful(follower)
         };
         let joiners: Vec<BrokerId> = self.followers.iter().filter(joins).map(|follower| follower.broker).collect();
         if joiners.is_empty() {

@@ -4,7 +4,7 @@
 pub mod bucket_loss;
 pub mod config_changes;
 pub mod corruption;
-mod disk_pressure;
+pub mod disk_pressure;
 pub mod name_resolution;
 pub mod power_outages;
 pub mod quorum_changes;

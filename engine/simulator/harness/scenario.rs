@@ -26,6 +26,7 @@ use crate::checkers::progress_checker;
 use crate::checkers::wal_checker::WalChecker;
 use crate::faults::config_changes::ConfigChange;
 use crate::faults::corruption;
+use crate::faults::disk_pressure;
 use crate::faults::quorum_changes::{self, QuorumChange};
 use crate::faults::takeovers::Exit;
 use crate::faults::unresponsive_brokers::LastingFault;
@@ -393,6 +394,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     }
     if scenario.steps.iter().any(|(_, step)| matches!(step, Step::WriteOddTimestamps(_))) {
         odd_timestamps::check(&run.cluster);
+    }
+    if scenario.fills_all_disks() {
+        disk_pressure::fill_all_disks(&run, scenario);
     }
     coverage::scrape_metrics();
     run

@@ -19,6 +19,7 @@ use std::sync::{Mutex, Once};
 use sakia_io::sim::{Random, env_u64};
 use sakia_protocol::mutation::Mutation;
 
+use crate::faults::disk_pressure::draws_overfill;
 use crate::faults::name_resolution::{FIRST_SERVER_DOWN, slow_name_service};
 use crate::faults::zone_loss::zone_loss_under_load;
 use crate::harness::large_scenarios::Focus;
@@ -45,6 +46,7 @@ use crate::tests::placement::fill;
 use crate::tests::placement::reassignments;
 use crate::tests::replication::read_replicas;
 use crate::tests::seeds::{self, ScenarioKind};
+use crate::tests::tiered::eviction;
 use crate::tests::tiered::unclean_election;
 use crate::tests::wal::direct_reads;
 use crate::tests::wal::relay;
@@ -171,6 +173,10 @@ fn with_volume_faults(seed: u64) {
     if drawn.steps.iter().any(|(_, step)| matches!(step, Step::ChangeVolume(..))) {
         scenario::run_with(seed, &drawn, scenario::Simulation::start_load);
     }
+}
+
+fn fills_all_disks(seed: u64) -> bool {
+    ScenarioKind::of(seed) == ScenarioKind::Small { is_tiered: true } && draws_overfill(seed)
 }
 
 fn has_large_producer_state(seed: u64) -> bool {
@@ -549,6 +555,14 @@ mutation_tests! {
     detects_eviction_of_active_producers:
         EvictActiveProducers within 4 seeds of Seeds(has_large_producer_state),
         expected_failures ["duplicated or reordered", BATCH_LOST];
+
+    detects_ignored_full_followers:
+        IgnoreFullFollowers within 6 seeds of Seeds(fills_all_disks),
+        expected_failures ["full disks have stopped the writes"];
+
+    detects_markers_rejected_on_full_disk:
+        RejectMarkersOnFullDisk within 1 seeds of Test(eviction::transaction_that_holds_back_eviction_ends_on_full_disks),
+        expected_failures ["full disks have stopped the writes"];
 
     detects_unlink_under_write_lock:
         UnlinkUnderWriteLock within 4 seeds of Seeds(has_old_logs_and_slow_deletions),

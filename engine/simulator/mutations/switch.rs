@@ -167,6 +167,10 @@ pub enum Mutation {
     SkipSwapRecovery,
     /// I13: A coordinator that loads a classic group starts no session timers, so it waits for a dead member.
     SkipSessionsAfterLoad,
+    /// I13: A broker rolls and copies its segments early only if its own disk is short of space.
+    IgnoreFullFollowers,
+    /// I13: A full disk rejects transaction markers like any other batch.
+    RejectMarkersOnFullDisk,
     /// I4: A follower with many producers evicts all but the most recent ones.
     EvictActiveProducers,
     /// I14: Retention unlinks the files of a segment while it holds the write lock of the log.

@@ -6,12 +6,13 @@
 //! Invariant: a segment counts as copied only after all of its objects are durable.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{blocking, now, random_bytes, sleep, wall_clock_ms};
 use sakia_log::retention::is_far_ahead;
-use sakia_log::{AtLeastOne, ClosedSegment, has_transactional_batch};
+use sakia_log::{AtLeastOne, ClosedSegment, Log, has_transactional_batch};
 use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::limits::{TIER_BLOCK_BYTES_MIN, TIER_BLOCKS_PER_SEGMENT, TIER_PART_BYTES};
@@ -46,22 +47,34 @@ struct UploadedParts {
 
 /// Copies the next closed segment below the last stable offset. Returns `false` if there is none, or if
 /// `remote.copy.lag.*` delays it.
+///
+/// If a replica needs the space, nothing is delayed, and the stable part of a segment is copied without the rest. The
+/// rest may never be committed otherwise.
 pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, TieringError> {
     let state = &task.state;
     if !state.partition.config().is_remote_copy_enabled() {
         return Ok(false);
     }
+    let urgent_end = state.partition.urgent_copy_end();
+    if state.log().active_segment_base_offset().max(state.first_uncopied_offset()) < urgent_end {
+        state.log().roll_for_eviction().await?;
+    }
     let from = state.first_uncopied_offset();
+    let is_urgent = from < urgent_end;
     let last_stable = state.partition.replica().last_stable_offset();
-    let Some(segment) = state.log().next_closed_segment(from, last_stable) else { return Ok(false) };
+    let below = if is_urgent && from < last_stable { state.log().log_end_offset() } else { last_stable };
+    let Some(segment) = state.log().next_closed_segment(from, below) else { return Ok(false) };
     let copied_before = state.copied_end();
-    let is_due = is_due(state, segment).await;
+    let is_due = if is_urgent { Ok(true) } else { is_due(state, segment).await };
     state.delayed_segment.set(matches!(is_due, Ok(false)).then_some(segment.base));
     if !is_due? {
         return Ok(false);
     }
     check_contiguous(state, copied_before)?;
     let base = from.max(segment.base);
+    if last_stable <= base {
+        return Ok(false);
+    }
     task.check_leader()?;
     assert!(
         copied_before <= Some(base) && base < segment.next,
@@ -72,7 +85,8 @@ pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
     }
     let metrics = state.partition.metrics();
     metrics.remote_copy_requests.increment();
-    copy_segment(task, segment, base).await.inspect_err(|_| metrics.remote_copy_errors.increment())?;
+    let end = segment.next.min(last_stable);
+    copy_segment(task, segment, base..end).await.inspect_err(|_| metrics.remote_copy_errors.increment())?;
     Ok(true)
 }
 
@@ -88,13 +102,41 @@ async fn is_due(state: &TieredPartition, segment: ClosedSegment) -> Result<bool,
     Ok(state.partition.config().is_copy_due(Duration::from_millis(age_ms), later_bytes))
 }
 
-async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) -> Result<(), TieringError> {
+/// Returns the size of the batches in `offsets`, and their largest timestamp (ms) if any has one.
+async fn measure(log: &Log, mut offsets: Range<Offset>) -> Result<(u32, Option<i64>), TieringError> {
+    let mut bytes = 0;
+    let mut max_timestamp_ms = None;
+    while !offsets.is_empty() {
+        let read = log.read(offsets.start, offsets.end, TIER_PART_BYTES, AtLeastOne::Yes).await?;
+        if read.is_empty() {
+            break;
+        }
+        bytes += u32::try_from(read.len()).expect("a segment is smaller than 4 GiB");
+        let timestamps = read.bytes.iter().flat_map(|chunk| headers(chunk)).map(|batch| batch.header.max_timestamp_ms);
+        max_timestamp_ms = max_timestamp_ms.max(timestamps.filter(|timestamp_ms| *timestamp_ms >= 0).max());
+        offsets.start = read.next;
+    }
+    Ok((bytes, max_timestamp_ms))
+}
+
+/// Copies the records of `closed` that are in `offsets`.
+async fn copy_segment(
+    task: &LeaderTask,
+    mut closed: ClosedSegment,
+    offsets: Range<Offset>,
+) -> Result<(), TieringError> {
+    let base = offsets.start;
     let LeaderTask { service, state, .. } = task;
     let log = state.log();
     let key = state.key();
     let topic = state.topic();
     let copied_before = state.copied_end();
-    let max_timestamp_ms = log.largest_timestamp_ms(closed.base).await?;
+    let mut max_timestamp_ms = log.largest_timestamp_ms(closed.base).await?;
+    if offsets.end < closed.next {
+        let (bytes, of_records) = measure(log, offsets.clone()).await?;
+        closed = ClosedSegment { next: offsets.end, bytes, ..closed };
+        max_timestamp_ms = of_records.unwrap_or(max_timestamp_ms);
+    }
     let epochs: Vec<(LeaderEpoch, Offset)> = log.with_epochs(|epochs| {
         let before_end = epochs.entries().iter().filter(|entry| entry.start < closed.next);
         before_end.map(|entry| (entry.epoch, entry.start)).collect()

@@ -46,6 +46,9 @@ const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 1 << 20;
 /// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers.
 const MAX_CONCURRENT_LOOKUPS: usize = 4;
 
+/// How often a leader checks whether a replica that is short of disk space is waiting for a copy.
+const URGENT_COPY_INTERVAL: Duration = Duration::from_millis(500);
+
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The tiered storage service of one shard.
@@ -131,6 +134,7 @@ impl TieredStorage {
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metadata_consumer()).detach();
         spawn(TaskPriority::Background, self.clone().run_task_scheduler()).detach();
+        spawn(TaskPriority::Background, self.clone().run_urgent_copy_loop()).detach();
         if self.replicas.id.index() == 0 {
             spawn(TaskPriority::Background, deleted_topics::run_cleanup_loop(self.clone())).detach();
         }
@@ -159,6 +163,28 @@ impl TieredStorage {
                     LeaderTask::maybe_spawn(&self, state);
                     disabling::maybe_spawn_download(&self, state);
                     self.publish_stats(state, state.stats());
+                }
+                yield_to_io().await;
+            }
+        }
+    }
+
+    /// Starts the tasks that eviction is waiting for, because a disk can fill up within one task interval.
+    async fn run_urgent_copy_loop(self: Rc<Self>) {
+        let mut has_urgent = false;
+        loop {
+            sleep(URGENT_COPY_INTERVAL).await;
+            has_urgent |= self.replicas.context().take_copy_requests();
+            // Each attempt publishes events, for which a full disk has little space.
+            if self.handle.is_unusable() || !std::mem::take(&mut has_urgent) {
+                continue;
+            }
+            for states in self.partitions.using_tiered_storage().chunks(PARTITIONS_PER_YIELD) {
+                for state in states.iter().filter(|state| state.partition.config().is_remote_copy_enabled()) {
+                    if state.first_uncopied_offset() < state.partition.urgent_copy_end() {
+                        has_urgent = true;
+                        LeaderTask::maybe_spawn(&self, state);
+                    }
                 }
                 yield_to_io().await;
             }

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sakia_io::fs::is_disk_full;
@@ -27,6 +28,7 @@ pub(super) async fn run(dir: &LogDirState, configured_bytes: Option<u64>) {
         dir.full.raise();
     }
     loop {
+        update_spare_bytes(dir, configured_bytes).await;
         dir.full.wait().await;
         error!(
             %log_dir,
@@ -36,6 +38,7 @@ pub(super) async fn run(dir: &LogDirState, configured_bytes: Option<u64>) {
         );
         release(&dir.path).await;
         loop {
+            update_spare_bytes(dir, configured_bytes).await;
             sleep(CHECK_INTERVAL).await;
             if try_reserve(&dir.path, configured_bytes).await {
                 break;
@@ -50,6 +53,15 @@ pub(super) async fn run(dir: &LogDirState, configured_bytes: Option<u64>) {
 fn reserve_bytes(total_bytes: u64, configured_bytes: Option<u64>) -> u64 {
     let default_bytes = (total_bytes / 1024).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
     configured_bytes.unwrap_or(default_bytes).min(total_bytes / 8)
+}
+
+/// Keeps the last quarter of the reserve for the writes that free space. Only half of the rest is offered at a time,
+/// because a batch can take space in both the journal and its segment.
+async fn update_spare_bytes(dir: &LogDirState, configured_bytes: Option<u64>) {
+    if let Ok(space) = fs::disk_space(&dir.path).await {
+        let kept_bytes = reserve_bytes(space.total_bytes, configured_bytes) / 4;
+        dir.spare_bytes.store(space.usable_bytes.saturating_sub(kept_bytes) / 2, Ordering::Relaxed);
+    }
 }
 
 /// Allocates the reserve, and returns `false` if the directory lacks the space for it.

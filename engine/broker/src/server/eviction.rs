@@ -10,7 +10,7 @@ use sakia_io::fs::{self, DiskSpace};
 use sakia_io::{LogRateLimiter, Sender, now, oneshot, sleep};
 use sakia_log::EvictableSegment;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
-use sakia_replica::replica_manager::messages::ReplicaMessage;
+use sakia_replica::replica_manager::messages::{ReplicaMessage, ShardSpace};
 use sakia_replica::shard::log_dir::LogDirState;
 use tracing::info;
 use usize_cast::FromUsize;
@@ -21,8 +21,8 @@ const START_PERCENT: u64 = 15;
 /// Eviction ends at this share, which is also enough for a full directory to allocate its largest reserve again.
 const END_PERCENT: u64 = 16;
 
-/// If nothing can be evicted, the active segments of tiered partitions are rolled until they have at most this share.
-const ACTIVE_SEGMENTS_PERCENT: u64 = 5;
+/// While more than this share of the file system is free, the active segments cannot be too large for the rest.
+const ROLL_PERCENT: u64 = 75;
 
 /// The free space is checked often enough that writes at this rate cannot use it up in between, within the bounds below.
 const WRITE_BYTES_PER_MS_MAX: u64 = 4 << 20;
@@ -42,14 +42,14 @@ pub(super) async fn run(dir: &LogDirState, log_dir: usize, shards: &[Sender<Repl
         let bytes = bytes_to_free(space, dir.full.is_raised());
         let path = dir.path.display();
         let is_due = |log: &LogRateLimiter| log.record(1, now().as_duration()).is_some();
-        match free_space(log_dir, shards, bytes, space.total_bytes).await {
+        match free_space(log_dir, shards, bytes, space).await {
             Some(Relief::Evicted) if is_due(&eviction_log) => info!(
                 log_dir = %path, free_bytes = space.usable_bytes,
                 "log directory is short of space; deleting the oldest local copies of tiered segments"
             ),
             Some(Relief::Rolled) if is_due(&roll_log) => info!(
                 log_dir = %path, free_bytes = space.usable_bytes,
-                "log directory is short of space; rolling the largest active segments, so that they can be tiered"
+                "active segments are large for the space in the log directory; rolling them, so that they can be tiered"
             ),
             _ => {}
         }
@@ -73,14 +73,20 @@ enum Relief {
     Rolled,
 }
 
-async fn free_space(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes: u64, total_bytes: u64) -> Option<Relief> {
-    if bytes == 0 {
-        None
-    } else if evict(log_dir, shards, bytes).await {
-        Some(Relief::Evicted)
-    } else {
-        roll_large_segments(log_dir, shards, total_bytes).await.then_some(Relief::Rolled)
+async fn free_space(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes: u64, space: DiskSpace) -> Option<Relief> {
+    if bytes == 0 && space.usable_bytes > space.total_bytes / 100 * ROLL_PERCENT {
+        return None;
     }
+    if bytes > 0 && evict(log_dir, shards, bytes).await {
+        return Some(Relief::Evicted);
+    }
+    let shard_count = u64::from_usize(shards.len());
+    let space = ShardSpace {
+        total_bytes: space.total_bytes / shard_count,
+        free_bytes: space.usable_bytes / shard_count,
+        is_exhausted: bytes > 0,
+    };
+    roll_large_segments(log_dir, shards, space).await.then_some(Relief::Rolled)
 }
 
 /// Evicts about `bytes` and waits until that space is free. Returns `false` if no segment can be evicted.
@@ -107,11 +113,10 @@ async fn evict(log_dir: usize, shards: &[Sender<ReplicaMessage>], bytes: u64) ->
 
 /// Only closed segments are copied to tiered storage, and the active ones of many partitions can fill a disk. Returns
 /// whether any segment was rolled.
-async fn roll_large_segments(log_dir: usize, shards: &[Sender<ReplicaMessage>], total_bytes: u64) -> bool {
-    let bytes_max = total_bytes / 100 * ACTIVE_SEGMENTS_PERCENT / u64::from_usize(shards.len());
+async fn roll_large_segments(log_dir: usize, shards: &[Sender<ReplicaMessage>], space: ShardSpace) -> bool {
     let mut is_any_rolled = false;
     for mailbox in shards {
-        let is_rolled = mailbox.request(|reply| ReplicaMessage::RollForEviction { log_dir, bytes_max, reply }).await;
+        let is_rolled = mailbox.request(|reply| ReplicaMessage::RollForEviction { log_dir, space, reply }).await;
         is_any_rolled |= is_rolled == Some(true);
     }
     is_any_rolled

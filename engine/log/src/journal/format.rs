@@ -102,7 +102,7 @@ impl RecordBuilder {
         self.take(position)
     }
 
-    /// Like [`Self::finish`], but an empty record with `seal_sequence` follows. A write that a crash interrupts has only
+    /// Like [`Self::finish`], but an empty record with `seal_sequence` follows. An interrupted write leaves only
     /// its first bytes, so if the seal is valid and the record is not, the record is corrupt rather than torn.
     pub(super) fn finish_with_seal(
         &mut self,

@@ -26,7 +26,7 @@ use super::messages::{FetchedData, FollowerFetchResult};
 use super::read_replica::follower::{ReadReplica, skip_compacted_records};
 use super::remote_reader::RemoteLog;
 use super::wal::is_new_replica;
-use super::{LocalReplica, Truncation};
+use super::{LocalReplica, Truncation, disk_space};
 use crate::shard::fetcher_updates::{FetcherMessage, PartitionFetchState};
 
 /// How long recovery waits before it retries an append for which the log had no space.
@@ -590,7 +590,7 @@ fn append(replica: &LocalReplica, slice: &FetchedSlice, source: Source) -> Resul
     let log = &replica.log;
     let log_end_offset = log.log_end_offset();
     let missing = missing_batches(log, &slice.bytes, slice.slice_epoch, source)?;
-    if missing.is_empty() || replica.is_out_of_disk_space() {
+    if missing.is_empty() || !disk_space::try_admit_replicated(replica, &missing) {
         return Ok(log_end_offset);
     }
     replica.add_work(missing.len());

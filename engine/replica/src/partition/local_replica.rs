@@ -7,7 +7,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use sakia_config::TopicConfig;
-use sakia_config::internal_topics::is_internal;
 use sakia_io::{OneshotReceiver, Task, oneshot};
 use sakia_log::log_dir::PartitionDir;
 use sakia_log::{Log, LogError};
@@ -24,7 +23,7 @@ use super::hooks::PartitionHooks;
 use super::messages::{Acks, FetchPartitionData, PartitionRead, ProduceAck};
 use super::remote_reader::RemoteLog;
 use super::throughput::ThroughputMeter;
-use super::{FetchWaiter, clock};
+use super::{FetchWaiter, clock, disk_space};
 use crate::shard::ShardContext;
 use crate::shard::log_dir::LogDirHandle;
 use crate::shard::maintenance_queue::MaintenanceEntry;
@@ -51,6 +50,8 @@ pub struct LocalReplica {
     pub(crate) has_stale_checkpoint: Cell<bool>,
     /// The offset from which the bucket has lost records of this log, and the leader epoch whose recovery found that.
     pub(super) lost_wal_records: Cell<Option<(LeaderEpoch, Offset)>>,
+    /// The end of the closed segments that this broker would like to evict.
+    pub(super) eviction_target: Cell<Offset>,
     /// Grows with every append and read. The balancer derives the partition's load from its rate of growth.
     pub(crate) work: Cell<u64>,
     /// Shared with every [`CompactionPause`].
@@ -93,6 +94,7 @@ impl LocalReplica {
             checkpointed_log_start: Cell::new(None),
             has_stale_checkpoint: Cell::new(false),
             lost_wal_records: Cell::new(None),
+            eviction_target: Cell::new(Offset::ZERO),
             work: Cell::new(0),
             compaction_pauses: Rc::new(()),
             throughput: ThroughputMeter::default(),
@@ -117,6 +119,12 @@ impl LocalReplica {
     pub(crate) fn on_evicted(&self, bytes: u64) {
         self.context.metrics.replication.evicted_bytes.add(bytes);
         self.maintenance.mark_changed();
+    }
+
+    /// Has a leader copy the closed segments to tiered storage at once, so that they can be evicted.
+    pub(crate) fn request_copy(&self) {
+        self.eviction_target.set(self.log.active_segment_base_offset());
+        self.context.has_copy_requests.set(true);
     }
 
     pub(crate) fn dir_name(&self) -> PartitionDir {
@@ -355,7 +363,7 @@ impl LocalReplica {
     /// Returns whether appends have to stop because the log directory is full. Internal topics continue in the reserved
     /// space, because consumer groups and tiered storage depend on them.
     pub fn is_out_of_disk_space(&self) -> bool {
-        self.log_dir.state().full.is_raised() && !is_internal(&self.topic)
+        disk_space::is_out_of_space(self)
     }
 
     /// Returns the error for a request that this replica cannot serve in its current role.

@@ -56,6 +56,7 @@ mod ack_waiters;
 mod append;
 mod consumer_read;
 mod delayed;
+mod disk_space;
 mod fetch_waiter;
 mod follower;
 mod handoff;
@@ -92,6 +93,7 @@ pub(crate) use replica_read::ReplicaRead;
 pub use truncation::Truncation;
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -103,7 +105,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::transaction::{TxnProducer, VerificationGuard};
-use sakia_replication::IndexedSlice;
+use sakia_replication::{IndexedSlice, ReplicaFetch};
 use tracing::info;
 
 use crate::shard::log_dir::LogDirHandle;
@@ -193,6 +195,12 @@ impl Partition {
     /// Returns whether tiered storage has, or may still have, segments of this partition.
     pub fn uses_tiered_storage(&self) -> bool {
         self.config().may_have_remote_segments()
+    }
+
+    /// Returns the offset below which this leader should copy its records to tiered storage at once, because a replica
+    /// needs their space. It can lie in the active segment.
+    pub fn urgent_copy_end(&self) -> Offset {
+        self.leader().map_or(Offset::ZERO, |leader| disk_space::urgent_copy_end(&self.replica, &leader.state))
     }
 
     pub fn is_leader(&self) -> bool {
@@ -322,7 +330,12 @@ impl Partition {
     /// No recovery or truncation may be in progress.
     pub fn begin_recovery(&self) {
         self.go_offline();
-        self.role_mut().enter(Role::Recovering);
+        self.role_mut().enter(Role::Recovering(BTreeMap::new()));
+    }
+
+    /// Returns the last fetch that `follower` has sent since the current recovery began.
+    pub(crate) fn fetch_during_recovery(&self, follower: BrokerId) -> Option<ReplicaFetch> {
+        if let Role::Recovering(fetches) = &*self.role.borrow() { fetches.get(&follower).copied() } else { None }
     }
 
     /// Makes the leader of `leader_epoch` upload the records from `lost_from` on again, if there are any (R17).
@@ -484,7 +497,7 @@ impl Partition {
         let is_role_idle = match &*self.role.borrow() {
             Role::Leader(leader) => leader.is_background_idle(),
             Role::Follower(_) | Role::Offline => true,
-            Role::Recovering | Role::Truncating(_) => false,
+            Role::Recovering(_) | Role::Truncating(_) => false,
         };
         is_role_idle
             && self.replica.checkpointed_log_start.get().is_none()

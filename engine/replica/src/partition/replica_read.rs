@@ -8,6 +8,7 @@ use usize_cast::{FromUsize, IntoUsize};
 
 use super::leader::{PlannedFetch, Rejection, UNSETTLED_READ_INTERVAL};
 use super::messages::{FetchPartitionData, NextRead, PartitionRead, ReplicaFetchParams, ReplicaReadResult};
+use super::role::Role;
 use super::{FetchWaiter, Partition, clock, read_error_code};
 
 /// One attempt to read one partition for a follower.
@@ -108,8 +109,16 @@ impl ReplicaRead<'_> {
             wants: params.wants,
             fallback_until: read.fallback_until,
         };
-        let mut leader = partition.leader_mut().ok_or(Rejection::Error(ErrorCode::NotLeaderOrFollower))?;
-        leader.plan_replica_fetch(&partition.replica, fetch, read, params, budget)
+        match &mut *partition.role_mut() {
+            Role::Leader(leader) => return leader.plan_replica_fetch(&partition.replica, fetch, read, params, budget),
+            Role::Recovering(fetches)
+                if partition.replica.context.metadata.live_broker_epoch(fetch.broker).is_some() =>
+            {
+                fetches.insert(fetch.broker, fetch);
+            }
+            _ => {}
+        }
+        Err(Rejection::Error(ErrorCode::NotLeaderOrFollower))
     }
 
     fn reject(&self, rejection: Rejection) -> FetchPartitionData {

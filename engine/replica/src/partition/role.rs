@@ -6,9 +6,12 @@
 //! began one of them ends it. The replica manager makes a partition a leader or a follower only when neither is in
 //! progress.
 
+use std::collections::BTreeMap;
 use std::mem;
 
 use sakia_io::{OneshotReceiver, OneshotSender, oneshot};
+use sakia_protocol::ids::BrokerId;
+use sakia_replication::ReplicaFetch;
 
 use super::follower::Follower;
 use super::leader::Leader;
@@ -16,8 +19,9 @@ use super::leader::Leader;
 pub(super) enum Role {
     /// The replica serves nothing: the partition has no leader, this broker is fenced, or the log is closed.
     Offline,
-    /// The replica was elected and is restoring its log from the remote WAL before it starts to lead (R17, R20).
-    Recovering,
+    /// The replica was elected, and restores its log from the remote WAL or compares it with the others before it
+    /// leads (R3, R17, R20). It remembers the last fetch of each follower.
+    Recovering(BTreeMap<BrokerId, ReplicaFetch>),
     /// The replica accepts writes and serves its followers.
     Leader(Box<Leader>),
     /// The replica copies the leader's log.
@@ -46,7 +50,7 @@ impl From<ResumeAs> for Role {
     fn from(role: ResumeAs) -> Self {
         match role {
             ResumeAs::Offline => Self::Offline,
-            ResumeAs::Recovering => Self::Recovering,
+            ResumeAs::Recovering => Self::Recovering(BTreeMap::new()),
             ResumeAs::Follower(follower) => Self::Follower(follower),
         }
     }
@@ -83,7 +87,7 @@ impl Role {
 
     /// Returns whether a recovery is in progress, including a truncation that is part of it.
     pub(super) fn is_recovering(&self) -> bool {
-        matches!(self, Self::Recovering | Self::Truncating(Truncating { resume_as: ResumeAs::Recovering, .. }))
+        matches!(self, Self::Recovering(_) | Self::Truncating(Truncating { resume_as: ResumeAs::Recovering, .. }))
     }
 
     /// Stops leading or following, and returns the follower state if there was one. A recovery or truncation continues.
@@ -93,7 +97,7 @@ impl Role {
             Self::Truncating(Truncating { resume_as: resume_as @ ResumeAs::Follower(_), .. }) => {
                 mem::replace(resume_as, ResumeAs::Offline).into()
             }
-            Self::Offline | Self::Recovering | Self::Truncating(_) => return None,
+            Self::Offline | Self::Recovering(_) | Self::Truncating(_) => return None,
         };
         if let Self::Follower(follower) = previous { Some(follower) } else { None }
     }
@@ -116,7 +120,7 @@ impl Role {
     }
 
     pub(super) fn end_recovery(&mut self) {
-        assert!(matches!(self, Self::Recovering), "a recovery must end after its truncations, and only once");
+        assert!(matches!(self, Self::Recovering(_)), "a recovery must end after its truncations, and only once");
         *self = Self::Offline;
     }
 
@@ -125,7 +129,7 @@ impl Role {
         let suspend = |resume_as| Truncating { resume_as, waiters: Vec::new() };
         *self = Self::Truncating(match mem::replace(self, Self::Offline) {
             Self::Offline => suspend(ResumeAs::Offline),
-            Self::Recovering => suspend(ResumeAs::Recovering),
+            Self::Recovering(_) => suspend(ResumeAs::Recovering),
             Self::Follower(follower) => suspend(ResumeAs::Follower(follower)),
             Self::Truncating(truncating) => truncating,
             Self::Leader(_) => panic!("a leader must not truncate its log"),
@@ -150,7 +154,7 @@ impl Role {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
+    use sakia_protocol::ids::{LeaderEpoch, Offset};
     use sakia_replication::FollowerState;
     use sakia_replication::follower::FollowerInit;
 
@@ -188,12 +192,12 @@ mod tests {
 
     #[test]
     fn recovery_continues_through_stepping_down_and_truncation() {
-        let mut role = Role::Recovering;
+        let mut role = Role::Recovering(BTreeMap::new());
         role.step_down();
         role.begin_truncation();
         role.step_down();
         assert!(role.is_recovering());
         role.end_truncation();
-        assert!(matches!(role, Role::Recovering));
+        assert!(matches!(role, Role::Recovering(_)));
     }
 }

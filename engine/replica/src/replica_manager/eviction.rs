@@ -11,11 +11,19 @@ use sakia_io::{TaskPriority, maybe_yield, try_join_bounded};
 use sakia_log::EvictableSegment;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 
+use super::messages::ShardSpace;
 use super::registry::PartitionRegistry;
 use crate::partition::Partition;
 
 /// The number of partitions whose segments a shard deletes or rolls at once. Freeing a large file can take seconds.
 const CONCURRENT_EVICTIONS: usize = 8;
+
+/// The share of the space for tiered partitions that their active segments may take. A follower cannot evict the
+/// segment that overlaps its leader's active one either, so it needs twice as much.
+const ACTIVE_SEGMENTS_PERCENT: u64 = 25;
+
+/// The share of the file system that active segments may always take, so that a filling disk does not make them tiny.
+const ACTIVE_SEGMENTS_PERCENT_MIN: u64 = 5;
 
 /// Returns the evictable segments in the directory at position `log_dir` of `log.dirs`. Those of a partition are in
 /// offset order.
@@ -53,18 +61,27 @@ async fn evict_partition(partition: Rc<Partition>, end: Offset) -> Result<(), In
     Ok(())
 }
 
-/// Rolls the largest active segments of tiered partitions in a directory, until the others have at most `bytes_max`.
-/// Returns whether there were any to roll.
-pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_dir: usize, bytes_max: u64) -> bool {
+/// Rolls the largest active segments of tiered partitions in a directory, until the others are within their share of
+/// `space`. Returns whether there were any to roll.
+pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_dir: usize, space: ShardSpace) -> bool {
     let mut active = Vec::new();
+    let mut tiered_bytes = 0;
     for partition in partitions.keys().iter().filter_map(|key| partitions.get(key)) {
         if partition.log_dir().index == log_dir && partition.config().is_remote_copy_enabled() {
             active.push((partition.log().active_segment_bytes(), partition.key()));
+            tiered_bytes += partition.log().bytes();
+            if space.is_exhausted {
+                partition.replica().request_copy();
+            }
         }
         maybe_yield().await;
     }
-    active.sort_unstable();
+    let bytes_max = active_bytes_max(space, tiered_bytes);
     let mut total: u64 = active.iter().map(|(bytes, _)| bytes).sum();
+    if total <= bytes_max {
+        return false;
+    }
+    active.sort_unstable();
     let mut largest = Vec::new();
     while total > bytes_max
         && let Some((bytes, key)) = active.pop()
@@ -74,7 +91,14 @@ pub(super) async fn roll_large_segments(partitions: Rc<PartitionRegistry>, log_d
     }
     let rolls = largest.iter().filter_map(|key| Some(roll_partition(partitions.get(key)?)));
     let Ok(()) = try_join_bounded(TaskPriority::Background, CONCURRENT_EVICTIONS, rolls).await;
-    !largest.is_empty()
+    true
+}
+
+/// Returns how large the active segments may be in total, if their logs have `tiered_bytes` on the disk.
+fn active_bytes_max(space: ShardSpace, tiered_bytes: u64) -> u64 {
+    let bytes_min = space.total_bytes / 100 * ACTIVE_SEGMENTS_PERCENT_MIN;
+    let available_bytes = if space.is_exhausted { 0 } else { tiered_bytes + space.free_bytes };
+    bytes_min.max(available_bytes / 100 * ACTIVE_SEGMENTS_PERCENT)
 }
 
 async fn roll_partition(partition: Rc<Partition>) -> Result<(), Infallible> {
@@ -82,5 +106,6 @@ async fn roll_partition(partition: Rc<Partition>) -> Result<(), Infallible> {
         partition.log_dir().report_error(partition.key(), &error);
     }
     partition.replica().maintenance.mark_changed();
+    partition.replica().request_copy();
     Ok(())
 }

@@ -198,8 +198,11 @@ impl LogManager {
         // No checkpoint applies to a directory without this topic's id, but the journal may have left it incomplete.
         let is_assumed_intact = self.recovery_info(log_dir, dir, key).is_assumed_intact;
         let info = recovery_info.unwrap_or(RecoveryInfo { is_assumed_intact, ..RecoveryInfo::default() });
-        let log = Log::open(&path, &dir.topic, key, config, resources, info).await?;
-        Ok((log, recovery_info))
+        let opened = Log::open(&path, &dir.topic, key, config, resources, info).await;
+        if let Err(LogError::DataLoss { .. }) = opened {
+            self.log_dirs.on_data_loss();
+        }
+        Ok((opened?, recovery_info))
     }
 
     fn is_being_added(&self, key: &TopicIdPartition) -> bool {

@@ -65,9 +65,9 @@ pub enum ReplicaMessage {
     FindEvictable { log_dir: usize, reply: OneshotSender<Vec<(TopicIdPartition, EvictableSegment)>> },
     /// Deletes the local copies of tiered segments up to an offset of each partition. Responds when the space is free.
     Evict { ends: BTreeMap<TopicIdPartition, Offset>, reply: OneshotSender<()> },
-    /// Rolls active segments of tiered partitions in a directory, so that those that remain have at most `bytes_max`.
-    /// Returns whether any was rolled.
-    RollForEviction { log_dir: usize, bytes_max: u64, reply: OneshotSender<bool> },
+    /// Rolls the active segments of tiered partitions in a directory that are too large for `space`, and has them
+    /// copied. Returns whether any was rolled.
+    RollForEviction { log_dir: usize, space: ShardSpace, reply: OneshotSender<bool> },
     /// Returns the sizes of this shard's logs.
     LogSizes { reply: OneshotSender<Vec<LogSize>> },
     /// Returns the offsets, sizes and replication paths of this shard's partitions.
@@ -192,4 +192,13 @@ pub struct LogSize {
     pub lag: i64,
     /// Whether the entry describes the copy of a log that is moving to this directory.
     pub is_future: bool,
+}
+
+/// A shard's share of the file system of a log directory.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardSpace {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+    /// Whether space is short and no segment can be evicted.
+    pub is_exhausted: bool,
 }

@@ -24,6 +24,7 @@ mod follower;
 mod gauges;
 mod isr_proposals;
 mod listener;
+mod log_comparison;
 mod log_locations;
 mod log_manager;
 mod maintenance;
@@ -76,6 +77,7 @@ use append::BlockedBatches;
 use cleaner::LogCleaner;
 use delayed_produce::ProducePurgatory;
 use gauges::ShardGauges;
+use log_comparison::LogComparison;
 use log_manager::LogManager;
 use maintenance::Maintenance;
 use messages::{ReplicaMessage, ShardCheckpoint, respond_later};
@@ -126,6 +128,8 @@ pub struct ReplicaManager {
     gauges: Rc<ShardGauges>,
     mover: Rc<PartitionMover>,
     failures: Rc<FailureReporter>,
+    /// Listeners are referenced weakly, so this field keeps it alive.
+    _log_comparison: Rc<LogComparison>,
     pub logs: Rc<LogManager>,
 }
 
@@ -154,6 +158,14 @@ impl ReplicaManager {
         });
         let cleaner = Rc::new(LogCleaner::new(context.clone(), partitions.clone(), log_dirs.clone(), shards.len()));
         let gauges = Rc::new(ShardGauges::new(context.clone(), partitions.clone()));
+        let log_comparison = Rc::new(LogComparison::new(
+            context.clone(),
+            partitions.clone(),
+            log_dirs.clone(),
+            reconcile_queue.clone(),
+            options.control.clone(),
+        ));
+        partitions.listeners.add(&log_comparison);
         partitions.listeners.add(&cleaner);
         partitions.listeners.add(&gauges);
         Rc::new(Self {
@@ -162,6 +174,7 @@ impl ReplicaManager {
             produce_purgatory: ProducePurgatory::new(metrics.delayed_produces.clone()),
 
             failures: Rc::new(FailureReporter::new(context.clone(), logs.locations.clone())),
+            _log_comparison: log_comparison,
             control: options.control,
             inter_broker: options.inter_broker,
             id,
@@ -358,8 +371,8 @@ impl ReplicaManager {
             ReplicaMessage::Evict { ends, reply } => {
                 respond_later(reply, eviction::evict(self.partitions.clone(), ends))
             }
-            ReplicaMessage::RollForEviction { log_dir, bytes_max, reply } => {
-                respond_later(reply, eviction::roll_large_segments(self.partitions.clone(), log_dir, bytes_max))
+            ReplicaMessage::RollForEviction { log_dir, space, reply } => {
+                respond_later(reply, eviction::roll_large_segments(self.partitions.clone(), log_dir, space))
             }
             ReplicaMessage::Survey { reply } => drop(reply.send(self.mover.survey())),
             ReplicaMessage::LogSizes { reply } => respond_later(reply, self.logs.clone().log_sizes()),

@@ -18,6 +18,7 @@ use sakia_log::{
     DeletedRecords, LogConfig, LogResources, OpenFiles, ProducerBudget, ProducerMemory, ReadCache, TailMemory,
 };
 use sakia_metadata::image::WalAck;
+use sakia_metadata::impairment::Impairments;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
 
@@ -60,6 +61,8 @@ pub struct ShardContext {
     pub(crate) isr_proposals: OutgoingQueue<(TopicIdPartition, IsrProposal)>,
     /// Drained by the replica manager.
     pub(crate) maintenance: Rc<MaintenanceQueue>,
+    /// Set by eviction, and cleared by tiered storage.
+    pub(crate) has_copy_requests: Cell<bool>,
 
     /// Shared because a bucket outage affects every partition at once. The key is the reason for entering direct
     /// replication.
@@ -98,10 +101,19 @@ impl ShardContext {
             fetcher_updates: FetcherUpdateQueue::default(),
             isr_proposals: OutgoingQueue::default(),
             maintenance: Rc::default(),
+            has_copy_requests: Cell::new(false),
             direct_replication_log_limiter: LogRateLimiter::default(),
             last_generation: Cell::new(0),
             config,
         }
+    }
+
+    /// Returns whether eviction has requested a copy to tiered storage since the previous call, or a broker is full.
+    pub fn take_copy_requests(&self) -> bool {
+        let has_full_broker = self.metadata.with_image(|image| {
+            image.brokers.keys().any(|broker| image.impairments_of(*broker).intersects(Impairments::DISK_FULL))
+        });
+        self.has_copy_requests.take() || has_full_broker
     }
 
     /// Returns whether the broker has been out of contact with the controller for long enough to have left an ISR,

@@ -76,8 +76,10 @@ pub struct LogDirState {
     pending_strays: Mutex<BTreeMap<PartitionDir, StrayAction>>,
     /// How many of the deleted directories no longer have entries in the checkpoint files.
     pub deleted_dirs_checkpointed: AtomicU64,
-    /// Raised while the directory has no space. Only internal topics are appended to meanwhile.
+    /// Raised while the directory has no space. `partition::disk_space` decides what is appended meanwhile.
     pub full: DiskFullFlag,
+    /// While the directory is full, the part of the released reserve that is not kept for freeing space.
+    pub spare_bytes: AtomicU64,
     pub(crate) journals: JournalRegistry,
     has_failed: AtomicBool,
     /// Wakes the control thread when the directory has failed.
@@ -103,6 +105,7 @@ impl LogDirState {
             pending_strays: Mutex::default(),
             journals: JournalRegistry::default(),
             full: DiskFullFlag::default(),
+            spare_bytes: AtomicU64::new(0),
             failed: Signal::new(),
         }
     }
@@ -127,6 +130,16 @@ impl LogDirState {
             && !self.removed_since_startup.lock().unwrap_or_else(PoisonError::into_inner).contains(dir)
     }
 
+    pub(crate) fn has_spare_bytes(&self) -> bool {
+        self.spare_bytes.load(Ordering::Relaxed) > 0
+    }
+
+    /// Takes `bytes` from [`Self::spare_bytes`], or all that remain. Returns `false` if there were none.
+    pub(crate) fn try_take_spare_bytes(&self, bytes: u64) -> bool {
+        let take = |spare: u64| (spare > 0).then(|| spare.saturating_sub(bytes));
+        self.spare_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
+
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::SeqCst)
     }
@@ -145,6 +158,7 @@ pub struct LogDirs {
     /// The first broker epoch in which the controller knows that logs may have lost records. Shards may repair such
     /// logs from this epoch on (R3).
     pub(crate) first_unclean_broker_epoch: AtomicI64,
+    has_found_data_loss: AtomicBool,
     pub moves: LogDirMoves,
     /// Stops the process when raised.
     fatal_error: Signal,
@@ -156,9 +170,19 @@ impl LogDirs {
         Arc::new(Self {
             dirs,
             first_unclean_broker_epoch: AtomicI64::new(i64::MAX),
+            has_found_data_loss: AtomicBool::new(false),
             moves: LogDirMoves::default(),
             fatal_error,
         })
+    }
+
+    pub(crate) fn on_data_loss(&self) {
+        self.has_found_data_loss.store(true, Ordering::Release);
+    }
+
+    /// Returns whether any log has been found to lack records that no crash explains (R3).
+    pub(crate) fn has_found_data_loss(&self) -> bool {
+        self.has_found_data_loss.load(Ordering::Acquire)
     }
 
     /// Returns all directories, including the failed ones.

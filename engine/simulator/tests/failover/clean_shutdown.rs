@@ -50,8 +50,10 @@ fn shutdown_with_many_logs_on_a_slow_disk_is_clean_and_survives_a_power_loss() {
 fn shutdown_is_clean_however_long_one_log_takes() {
     let mut cluster = Cluster::started(2, &ClusterSpec { brokers: 1, ..ClusterSpec::default() });
     cluster.create_topic(TOPIC, 1, 1, &[]);
-    let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"value")]);
-    cluster.with_client("producer", async move |kafka| kafka.send(TOPIC, &records).await);
+    cluster.with_client("producer", async |kafka| {
+        let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"value")]);
+        kafka.send(TOPIC, &records).await
+    });
     let disk = cluster.brokers[0].machine.disk();
     disk.slow(Duration::from_secs(4));
     cluster.stop_broker(0);

@@ -243,7 +243,8 @@ fn last_leader_restores_lost_records_from_large_slow_bucket() {
 fn bucket_outage_delays_last_leader_for_bounded_time() {
     let (mut cluster, tp, leader, contents) = last_leader_loses_half(15, &[]);
     cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
-    cluster.start_broker(leader);
+    // A leader with a corrupt log would also wait for the other replica, if that were down.
+    cluster.start_missing();
     let history = History::new();
     write(&cluster, &history, &tp, "w1");
     let acknowledged = || history.with(&tp, |partition| partition.acknowledged);

@@ -117,6 +117,18 @@ fn retention_frees_a_full_disk() {
 }
 
 #[test]
+fn delete_records_frees_a_disk_whose_reserve_is_gone() {
+    let test = Fixture::start(5);
+    test.fill_leader();
+    let broker = &test.cluster.brokers[test.leader];
+    broker.machine.disk().set_capacity(CAPACITY_BYTES * 3 / 4);
+    let tp = test.tp.clone();
+    let deleted = test.cluster.with_client("admin", async move |kafka| kafka.delete_records(&tp, -1).await);
+    assert_eq!(deleted.expect("the broker should respond").error_code, 0);
+    assert!(test.cluster.poll_until(MINUTE, || broker.metric(FULL_DIRS, "") == 0));
+}
+
+#[test]
 fn deleting_a_topic_frees_a_disk_on_which_every_write_fails() {
     let test = Fixture::start(6);
     let broker = &test.cluster.brokers[test.leader];

@@ -1,10 +1,12 @@
 //! Volumes that are mounted again without a reboot, and volumes that are missing when a node starts (R3).
 
+use std::path::Path;
 use std::rc::Rc;
 
 use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::{fs, sleep};
 use sakia_protocol::api::error::ErrorCode;
+use usize_cast::FromUsize;
 
 use crate::checkers::checks::{self, RECOVERY_TIMEOUT};
 use crate::checkers::history::{Acks, History, TopicPartition};
@@ -13,6 +15,7 @@ use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::harness::trace;
+use crate::tests::log::log_dirs::produce_error;
 use crate::workloads::producer::Workload;
 
 const VOLUMES: [&str; 3] = ["/one", "/two", "/three"];
@@ -142,6 +145,103 @@ fn crashed_leader_waits_for_a_replica_that_is_known_to_be_complete() {
     });
     test.start_and_assert_offline();
     test.finish();
+}
+
+/// Replaces the first broker's log directory with the files that it had when `files` was read.
+fn put_back(cluster: &Cluster, files: Vec<(String, Vec<u8>)>) {
+    on_disk(cluster, &cluster.brokers[0], async move {
+        fs::remove_dir_all(LOG_DIR.as_ref()).await?;
+        for (path, content) in files {
+            fs::create_dir_all(Path::new(&path).parent().expect("the file is in a directory")).await?;
+            fs::replace_file(path.as_ref(), content).await?;
+        }
+        Ok(())
+    });
+}
+
+fn read_files(cluster: &Cluster, path: &str) -> Vec<(String, Vec<u8>)> {
+    let disk = cluster.brokers[0].machine.disk();
+    match disk.list_dir(path) {
+        Ok(names) => names.iter().flat_map(|name| read_files(cluster, &format!("{path}/{name}"))).collect(),
+        Err(_) => vec![(path.to_owned(), disk.content(path).expect("the file was just listed"))],
+    }
+}
+
+/// The first broker is the only eligible replica, and returns with a snapshot of its volume. The third is even older.
+#[test]
+fn older_copy_of_the_last_eligible_replica_gives_way_to_the_most_complete_one() {
+    for is_clean_copy in [true, false] {
+        let configs = vec![("log.dir.reserved.bytes", "1048576".to_owned())];
+        let cluster = Cluster::new(16, &ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() });
+        let mut test = Fixture::new(cluster, &[1, 3, 2], "1");
+        test.produce();
+        if is_clean_copy {
+            test.cluster.stop_broker(0);
+        }
+        let snapshot = read_files(&test.cluster, LOG_DIR);
+        test.cluster.start_if_down(0);
+        checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+        test.cluster.world.run_for(SECOND);
+        test.cluster.stop_broker(2);
+        test.cluster.world.run_for(SECOND);
+        test.cluster.stop_clients(&test.history);
+        test.cluster.stop_broker(1);
+        test.cluster.stop_broker(0);
+        put_back(&test.cluster, snapshot);
+        test.cluster.start_broker(2);
+        if is_clean_copy {
+            // The broker knows that the copy is old, so it waits for any length of time, and across restarts.
+            for _ in 0..2 {
+                test.cluster.start_broker(0);
+                test.cluster.world.run_for(20 * SECOND);
+                assert_ne!(produce_error(&test.cluster, 0, &test.tp), ErrorCode::None);
+                test.cluster.stop_broker(0);
+            }
+        }
+        test.finish();
+    }
+}
+
+#[test]
+fn operator_ends_the_wait_of_an_older_copy_for_a_replica_that_is_gone() {
+    let configs = vec![("log.dir.reserved.bytes", "1048576".to_owned())];
+    let mut test = Fixture::new(Cluster::new(17, &ClusterSpec { configs, ..ClusterSpec::default() }), &[1, 2], "1");
+    test.cluster.stop_broker(0);
+    let snapshot = read_files(&test.cluster, LOG_DIR);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    test.cluster.stop_broker(1);
+    test.cluster.stop_broker(0);
+    put_back(&test.cluster, snapshot);
+    test.cluster.start_broker(0);
+    test.cluster.world.run_for(20 * SECOND);
+    assert_ne!(produce_error(&test.cluster, 0, &test.tp), ErrorCode::None);
+    test.cluster.alter_topic("orders", "unclean.leader.election.enable", "true");
+    test.cluster.world.run_for(SECOND);
+    assert_eq!(produce_error(&test.cluster, 0, &test.tp), ErrorCode::None);
+}
+
+#[test]
+fn replica_whose_last_journal_record_is_corrupt_gives_way() {
+    for min_isr in ["1", "2"] {
+        let mut test = Fixture::new(Cluster::new(18, &ClusterSpec::default()), &[1, 2], min_isr);
+        test.produce();
+        test.cluster.stop_clients(&test.history);
+        test.cluster.crash_broker(1, Crash::Kill);
+        test.cluster.world.run_for(SECOND / 2);
+        test.cluster.crash_broker(0, Crash::Kill);
+        let disk = test.cluster.brokers[0].machine.disk();
+        let journal = disk.list_dir(LOG_DIR).unwrap().into_iter().find(|name| name.starts_with("journal.")).unwrap();
+        let path = format!("{LOG_DIR}/{journal}/00.journal");
+        let content = disk.content(&path).unwrap();
+        let position = content.windows(6).rposition(|bytes| bytes == b"orders").unwrap() + 20;
+        disk.corrupt(&path, u64::from_usize(position), &[content[position] ^ 1]).unwrap();
+        test.cluster.world.run_for(3 * SECOND);
+        test.cluster.start_broker(0);
+        test.cluster.world.run_for(20 * SECOND);
+        assert_ne!(produce_error(&test.cluster, 0, &test.tp), ErrorCode::None, "min.insync.replicas={min_isr}");
+        test.finish();
+    }
 }
 
 #[test]

@@ -2,12 +2,16 @@
 
 use sakia_io::sim::{Crash, sample_seeds};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST_TIERED};
+use sakia_protocol::transaction::TxnResult;
 use sakia_store::simulated::Availability;
 
 use crate::checkers::checks;
 use crate::checkers::history::Acks;
+use crate::faults::disk_pressure::{Overfill, SMALL_DISK_CONFIGS};
+use crate::harness::txn_client::TRANSACTION_CONFIGS;
 use crate::harness::{MINUTE, SECOND};
 use crate::tests::log::log_dirs::acknowledged;
+use crate::tests::seeds::sample_cases;
 use crate::tests::tiered::tier::Fixture;
 use crate::workloads::consumer::FetchSource;
 use crate::workloads::producer::Workload;
@@ -156,4 +160,55 @@ fn segments_of_a_topic_that_no_longer_copies_them_are_not_evicted() {
     fixture.alter("remote.log.copy.disable", "true");
     assert!(fixture.cluster.poll_until(MINUTE, || fixture.cluster.metric(FULL_DIRS, "") > 0));
     assert_eq!(fixture.cluster.metric(EVICTED_BYTES, ""), 0);
+}
+
+/// Starts three brokers for a partition with `min.insync.replicas=2`, whose segments never roll by themselves.
+fn start_three(task_interval_ms: &'static str) -> Fixture {
+    let configs = [CONFIGS[0], ("internal.segment.bytes", "1073741824"), ("min.insync.replicas", "2")];
+    let interval = [("remote.log.manager.task.interval.ms", task_interval_ms)];
+    Fixture::idle(1, 3, 3, &configs, &[&SMALL_DISK_CONFIGS[..], &TRANSACTION_CONFIGS, &interval].concat())
+}
+
+#[test]
+fn followers_that_roll_later_than_their_leader_evict_too() {
+    for has_larger_leader in sample_cases([false, true]) {
+        let mut fixture = start_three("600000");
+        let load = Overfill { acks: Acks::All, has_larger_leader, transaction: None };
+        load.run(&fixture.cluster, &fixture.history, &fixture.tp);
+        fixture.read_all(FetchSource::Leader);
+        fixture.finish();
+    }
+}
+
+#[test]
+pub fn transaction_that_holds_back_eviction_ends_on_full_disks() {
+    let cases = [(Acks::All, false, TxnResult::Abort), (Acks::Leader, true, TxnResult::Commit)];
+    for (acks, has_larger_leader, result) in sample_cases(cases) {
+        let fixture = start_three("100");
+        let load = Overfill { acks, has_larger_leader, transaction: Some(result) };
+        load.run(&fixture.cluster, &fixture.history, &fixture.tp);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn full_followers_stay_out_of_the_isr_until_they_can_append() {
+    let fixture = start_three("100");
+    fixture.alter("remote.log.copy.disable", "true");
+    let cluster = &fixture.cluster;
+    let leader = checks::leader_of(cluster, &fixture.tp);
+    for follower in (0..3).filter(|broker| *broker != leader) {
+        cluster.brokers[follower].machine.disk().set_capacity(CAPACITY_BYTES / 2);
+    }
+    write(&fixture, "cold");
+    assert!(cluster.poll_until(MINUTE, || cluster.metric(FULL_DIRS, "") == 2));
+    cluster.world.run_for(10 * SECOND);
+    let expands = || cluster.metric("kafka_server_replicamanager_isrexpands_total", "");
+    let before = expands();
+    cluster.world.run_for(10 * SECOND);
+    assert_eq!(expands(), before);
+
+    let acknowledged_before = acknowledged(&fixture.history, &fixture.tp);
+    fixture.alter("remote.log.copy.disable", "false");
+    assert!(cluster.poll_until(MINUTE, || acknowledged(&fixture.history, &fixture.tp) > acknowledged_before + 500));
 }

@@ -47,6 +47,7 @@ pub fn truncation_into_remote_segment_keeps_producer_state() {
     let partitions = [fixture.tp.clone()];
     // The first batch is in the snapshot of an earlier segment, and the second one has to be replayed.
     let batches = [fixture.idempotent_batch(), fixture.idempotent_batch()];
+    let discarded = fixture.idempotent_batch();
     let first = fixture.send(&batches[0]);
     fill(&fixture, 8);
     let second = fixture.send(&batches[1]);
@@ -57,7 +58,6 @@ pub fn truncation_into_remote_segment_keeps_producer_state() {
     fixture.cluster.world.run_for(SECOND);
     fixture.cluster.crash_broker(stale, Crash::Kill);
     transaction.end(&fixture.cluster, TxnResult::Abort);
-    let discarded = fixture.idempotent_batch();
     fixture.send(&discarded);
     fill(&fixture, 30);
     fixture.wait_for_local_start(end);

@@ -43,7 +43,7 @@ use super::messages::{Acks, ProduceAck};
 use super::relay_route::RelayFence;
 use super::throttle::has_throttled_replica;
 use super::wal::LeaderWal;
-use super::{LeaderAppendError, LocalReplica, clock, read_replica};
+use super::{LeaderAppendError, LocalReplica, clock, disk_space, read_replica};
 use crate::shard::ShardContext;
 use isr::{IsrProposer, broker_ids, isr_members};
 use mirror::{Admission, MirrorTracker};
@@ -260,7 +260,7 @@ impl Leader {
             let message = "The broker has lost the cluster, and has probably been replaced.";
             return Err(LeaderAppendError::rejected(ErrorCode::NotLeaderOrFollower, message));
         }
-        if replica.is_out_of_disk_space() {
+        if !batch.header().attributes.is_control() && disk_space::rejects_records(replica) {
             let message = "The log directory is full. Writes resume when space is available.";
             return Err(LeaderAppendError::rejected(ErrorCode::KafkaStorageError, message));
         }
