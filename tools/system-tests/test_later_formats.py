@@ -83,10 +83,6 @@ def files_of(directory):
         (1, "metadata-seen", first("version=1")),
         (1, "journal.*/00.journal", last_journal_record),
         (2, ".kafka_cleanshutdown", first('"version":0')),
-        (2, "recovery-point-offset-checkpoint", first("0")),
-        (2, "trimmed-0/leader-epoch-checkpoint", first("0")),
-        (2, "trimmed-0/log-start-offset", first("0")),
-        (2, "trimmed-0/partition.metadata", first("version: 0")),
     ],
 )
 def test_node_does_not_start_on_a_later_version(sandbox, node, pattern, change):

@@ -28,7 +28,7 @@ use crate::segments::{LogSegments, remove_segment};
 use crate::{DetachedLog, Journal, Log, RecoveryInfo};
 
 const FUTURE_SUFFIX: &str = "-future";
-pub(crate) const MOVE_CHECKPOINT_FILE: &str = "move-checkpoint";
+const MOVE_CHECKPOINT_FILE: &str = "move-checkpoint";
 
 /// The files that accompany a finalized segment and no longer change.
 const SEGMENT_FILES: [FileKind; 4] =

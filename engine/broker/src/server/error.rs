@@ -40,7 +40,7 @@ pub(super) enum ServerError {
     UnsupportedMetadata(sakia_controller::UnsupportedMetadata),
     #[error(
         "{0}. Start the release that has written it. No file was changed. If this is a text file and no later \
-         release has run here, it is corrupt; move it away"
+         release has run here, its version number is corrupt; correct it"
     )]
     UnsupportedFile(sakia_log::UnsupportedFile),
     #[error(
