@@ -112,8 +112,14 @@ impl EarlyReplay {
         match self.evidence {
             Evidence::None => false,
             Evidence::StaleCommand => {
-                let early = self.image.partitions().map(|(_, partition)| without_relay_effects(partition));
-                early.ne(current.partitions().map(|(_, partition)| without_relay_effects(partition)))
+                let early = || self.image.partitions().map(|(_, partition)| partition);
+                let current = || current.partitions().map(|(_, partition)| partition);
+                // Brokers have seen the early epochs, even if the rejected commands have cancelled each other out.
+                let is_ahead = |(early, current): (&PartitionImage, &PartitionImage)| {
+                    early.leader_epoch > current.leader_epoch || early.partition_epoch > current.partition_epoch
+                };
+                early().map(without_relay_effects).ne(current().map(without_relay_effects))
+                    || early().zip(current()).any(is_ahead)
             }
             Evidence::Snapshot => true,
         }

@@ -146,6 +146,18 @@ fn early_log_keeps_the_isr_and_the_leader_that_followed_a_change_of_relays() {
 }
 
 #[test]
+fn epochs_do_not_fall_if_the_later_changes_of_an_early_log_cancel_each_other_out() {
+    let mut history = History::new(decide_without_relays);
+    for _ in 0..3 {
+        history.set_isr(&[1, 3]);
+        history.set_isr(&[1, 2, 3]);
+    }
+    history.set_isr(&[1, 3]);
+    let (upgraded, _) = history.upgrade(None, None);
+    assert!(upgraded.partition().partition_epoch >= history.cluster.partition().partition_epoch);
+}
+
+#[test]
 fn controllers_with_different_early_snapshots_or_none_agree() {
     let mut history = History::new(decide_without_relays);
     let first = history.early_snapshot();
