@@ -40,8 +40,8 @@ const DEBUGGING_REPLICA_ID: i32 = -2;
 /// A downloaded segment ends with the part that reaches this size. Writing it takes twice as much memory.
 const SEGMENT_BYTES: usize = 16 << 20;
 
-/// The share of its file system that a download leaves free, unless another replica has had space for the records. It
-/// is below the share at which eviction starts, so that the segments of other topics can make room.
+/// The share of its file system that a download leaves free. It is below the share at which eviction starts, so that
+/// the segments of other topics can make room.
 const FREE_PERCENT_MIN: u64 = 10;
 
 /// Where the local logs of a partition's replicas start.
@@ -155,9 +155,7 @@ async fn download(service: &TieredStorage, state: &TieredPartition) -> Result<()
         if missing.is_empty() || is_interrupted || state.partition.replica().is_out_of_disk_space() {
             return Ok(());
         }
-        if missing.end <= local_starts.lowest {
-            check_space(state, &missing).await?;
-        }
+        check_space(state, &missing).await?;
         let (start, batches) = download_newest(service, state, missing).await?;
         if state.generation() != generation {
             return Ok(());
