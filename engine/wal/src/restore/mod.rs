@@ -162,18 +162,17 @@ pub async fn restore(
     Ok((RestoreOutcome::Restored, plan.report))
 }
 
-/// Checks that the node's directories contain nothing but the result of an earlier run, or a founding permit.
+/// Checks that the node's directories contain nothing but the result of an earlier run, or the founding permit of
+/// the container image.
 async fn check_empty(config: &BrokerConfig, metadata_log: &Path) -> Result<(), RestoreError> {
-    let permit = config.quorum.founding_permit_file.as_ref().map(|file| config.metadata_log_dir.join(file));
     for dir in config.log_dirs.iter().map(PathBuf::as_path).chain([config.metadata_log_dir.as_path(), metadata_log]) {
         let entries = match fs::list_dir(dir).await {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             entries => entries.map_err(|source| RestoreError::Disk { path: dir.to_owned(), source })?,
         };
         let is_data = |name: &String| {
-            !["lost+found", ".lock", METADATA_LOG_DIR].contains(&name.as_str())
+            !["lost+found", ".lock", "first-start", METADATA_LOG_DIR].contains(&name.as_str())
                 && !name.starts_with(restored_image::FILE)
-                && Some(dir.join(name)) != permit
         };
         if let Some(name) = entries.into_iter().map(|entry| entry.name).find(is_data) {
             return Err(RestoreError::NotEmpty { path: dir.to_owned(), name });
