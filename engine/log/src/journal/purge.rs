@@ -36,7 +36,8 @@ pub(super) async fn run(journal: Rc<Journal>) {
 async fn truncate_free_files(journal: &Journal) -> io::Result<()> {
     loop {
         let write_guard = journal.write_lock.lock().await;
-        if journal.keeps_all_records.get() {
+        // A purge needs space before it frees any, and commits would wait behind it.
+        if journal.keeps_all_records.get() || journal.disk_full.is_raised() {
             return Ok(());
         }
         journal.files.borrow_mut().reclaim();
