@@ -407,10 +407,16 @@ impl LeaderState {
                 !self.ack_rule.waits_for_replicas() && follower.trails_by_at_most(self.candidate_lag_max() / 2, now);
             if is_close_enough { self.epoch_start } else { self.high_watermark.max(self.epoch_start) }
         };
+        let has_uncommitted = |follower: &FollowerProgress| follower.end() > Some(self.high_watermark);
+        let would_commit = || {
+            let outside = self.followers.iter().filter(|follower| !self.isr.contains(&follower.broker));
+            let ahead = outside.filter(|follower| follower.live_epoch().is_some() && has_uncommitted(follower)).count();
+            self.spare_replicas().is_some_and(|spare| usize::try_from(-spare).is_ok_and(|missing| ahead >= missing))
+        };
         let is_useful = |follower: &FollowerProgress| {
             self.has_enough_replicas()
                 || follower.is_caught_up(self.written_offset, now, self.lag_max)
-                || (self.spare_replicas() == Some(-1) && follower.end() > Some(self.high_watermark))
+                || (has_uncommitted(follower) && would_commit())
         };
         let joins = |follower: &&FollowerProgress| {
             !self.isr.contains(&follower.broker)
