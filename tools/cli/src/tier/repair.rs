@@ -269,8 +269,8 @@ fn check_ownership(client: &mut Client, url: &str) -> Result<(), CliError> {
     let configs = client.connector().connect(&owner.address)?.broker_configs(owner.id, &[key])?;
     let configured = configs.get(key).map_or("", String::as_str);
     if location(configured) != location(url) {
-        let reason =
-            format!("the brokers use {}, which is another location than {}", location(configured), location(url));
+        let (configured, given) = (location(configured), location(url));
+        let reason = format!("the brokers use {configured}, not {given}; check that the URL equals {key}");
         return Err(CliError::invalid(reason));
     }
     Ok(())
