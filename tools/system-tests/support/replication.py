@@ -18,6 +18,9 @@ REQUEST_METRICS = {
 STEADY_STATE_PURPOSES = {"put": "wal", "get": "follower", "delete": "gc", "list": "gc"}
 # A broker that has been idle for four seconds keeps its connection to the store open with a GET.
 KEEPALIVE_PURPOSE = "warm"
+# The requests that add a record to a store's ownership log, and the seconds between two GETs that check the log.
+OWNERSHIP_RECORD = {"put": 1, "get": 2, "delete": 1, "list": 1}
+OWNERSHIP_CHECK_INTERVAL = 5
 FALLBACKS = "sakia_wal_fallbacks_total"
 
 # Keeps followers from falling back to direct replication when the store is briefly slow.
@@ -56,8 +59,9 @@ def _request_counts(cluster):
         by_purpose = cluster.metric_by_label(name, "purpose")
         counts[verb] = by_purpose.total()
         counts[f"probe {verb}"] = by_purpose["probe"]
+        counts[f"tier {verb}"] = by_purpose["tier"]
         expected = by_purpose[STEADY_STATE_PURPOSES[verb]] + by_purpose[KEEPALIVE_PURPOSE] + by_purpose["backup"]
-        counts[f"unexpected {verb}"] = counts[verb] - expected - by_purpose["probe"]
+        counts[f"unexpected {verb}"] = counts[verb] - expected - by_purpose["probe"] - by_purpose["tier"]
     # If the second attempt of a hedged PUT finds the object, the broker reads it back to check that it is its own.
     counts["hedged puts"] = cluster.metric('sakia_wal_hedged_requests_total{verb="put"}')
     counts["read-backs"] = cluster.metric_by_label(REQUEST_METRICS["get"], "purpose")["wal"]
@@ -78,6 +82,7 @@ def assert_efficient_remote_wal(cluster, topic):
     the brokers count the same requests as the bucket.
     """
     samples = []
+    started = time.monotonic()
 
     def stable_counts():
         # Brokers publish their request counts five times per second, so ten equal samples include an update.
@@ -95,8 +100,13 @@ def assert_efficient_remote_wal(cluster, topic):
     delta = eventually(counts_matching_ledger, 20)
     for verb, name in REQUEST_METRICS.items():
         assert not delta[f"unexpected {verb}"], f"{verb} requests so far: {cluster.metric_by_label(name, 'purpose')}"
+        # Each broker may obtain producer IDs, and each such change of the metadata is recorded in both stores.
+        ownership = len(BROKERS) * OWNERSHIP_RECORD[verb]
+        if verb == "get":
+            ownership += 1 + (time.monotonic() - started) // OWNERSHIP_CHECK_INTERVAL
         # The bucket fails an occasional request, as S3 does. The broker then checks it with a GET, a PUT and a DELETE.
-        assert delta[f"probe {verb}"] <= (0 if verb == "list" else delta["failed requests"]), delta
+        for purpose in ("probe", "tier"):
+            assert delta[f"{purpose} {verb}"] <= ownership + delta["failed requests"], delta
     assert delta["read-backs"] <= delta["hedged puts"], delta
     assert delta["multi-partition objects"] > 0 and delta["get"] > 0, delta
     # Both ratios depend on the speed of the client and the brokers, so only an optimized build has to meet them.

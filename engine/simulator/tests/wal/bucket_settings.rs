@@ -6,6 +6,7 @@ use sakia_admin::health::Health;
 use sakia_io::sim::Crash;
 use sakia_remote::bucket_settings::{BucketSettings, KeepsDeleted};
 use sakia_remote::cost::GIB;
+use sakia_remote::owner::parse_marker_name;
 use sakia_store::SimulatedBucket;
 
 use crate::harness::cluster::{Cluster, ClusterSpec};
@@ -64,13 +65,18 @@ fn idle_cluster_restarts_after_a_rule_has_expired_everything_older_than_a_day() 
 fn deleted_marker_is_reported_within_an_hour_and_not_written_again() {
     let cluster = Cluster::started(2, &ClusterSpec::default());
     cluster.world.run_for(SECOND);
-    let markers = cluster.bucket.keys().into_iter().filter(|key| key.as_str().contains("/owners/"));
-    markers.for_each(|marker| cluster.bucket.remove(&marker));
+    let deleted: Vec<_> = cluster.bucket.keys().into_iter().filter(|key| key.as_str().contains("/owners/")).collect();
+    for key in &deleted {
+        cluster.bucket.remove(key);
+    }
     assert!(!findings(&cluster).contains(&"foreign_stores"));
     cluster.advance_clocks(HOUR);
     cluster.world.run_for(SECOND);
     assert!(findings(&cluster).contains(&"foreign_stores"));
-    assert!(!has_key(&cluster.bucket, "/owners/"));
+    // A record of the ownership log may have been on its way. Only a marker makes the location usable.
+    let is_marker = |key: &str| key.find("owners/").is_some_and(|start| parse_marker_name(&key[start..]).is_some());
+    assert!(deleted.iter().any(|key| is_marker(key.as_str())));
+    assert!(!cluster.bucket.keys().iter().any(|key| is_marker(key.as_str())));
 }
 
 #[test]
