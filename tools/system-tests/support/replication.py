@@ -105,8 +105,8 @@ def assert_efficient_remote_wal(cluster, topic):
         if verb == "get":
             ownership += 1 + (time.monotonic() - started) // OWNERSHIP_CHECK_INTERVAL
         # The bucket fails an occasional request, as S3 does. The broker then checks it with a GET, a PUT and a DELETE.
-        for purpose in ("probe", "tier"):
-            assert delta[f"{purpose} {verb}"] <= ownership + delta["failed requests"], delta
+        assert delta[f"probe {verb}"] <= ownership + (0 if verb == "list" else delta["failed requests"]), delta
+        assert delta[f"tier {verb}"] <= ownership, delta
     assert delta["read-backs"] <= delta["hedged puts"], delta
     assert delta["multi-partition objects"] > 0 and delta["get"] > 0, delta
     # Both ratios depend on the speed of the client and the brokers, so only an optimized build has to meet them.
