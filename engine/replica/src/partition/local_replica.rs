@@ -48,6 +48,8 @@ pub struct LocalReplica {
     pub(super) checkpointed_log_start: Cell<Option<Offset>>,
     /// Whether the checkpoint files describe an earlier log in this directory. The replica takes no role meanwhile.
     pub(crate) has_stale_checkpoint: Cell<bool>,
+    /// Whether the log was opened while the controller relied on it, which fails if it has lost records (R3).
+    pub(crate) is_known_intact: Cell<bool>,
     /// The offset from which the bucket has lost records of this log, and the leader epoch whose recovery found that.
     pub(super) lost_wal_records: Cell<Option<(LeaderEpoch, Offset)>>,
     /// The end of the closed segments that this broker would like to evict.
@@ -93,6 +95,7 @@ impl LocalReplica {
             maintenance: MaintenanceEntry::new(context.maintenance.clone(), key),
             checkpointed_log_start: Cell::new(None),
             has_stale_checkpoint: Cell::new(false),
+            is_known_intact: Cell::new(false),
             lost_wal_records: Cell::new(None),
             eviction_target: Cell::new(Offset::ZERO),
             work: Cell::new(0),

@@ -143,6 +143,10 @@ impl LogComparison {
         if self.awaiting_self.borrow().get(&partition.key())?.next() != epoch {
             return None;
         }
+        if partition.replica().is_known_intact.get() {
+            // Only the damage of another log has cost this one its eligibility.
+            return Some(Doubt::Unsynced);
+        }
         // A log that was closed cleanly stays eligible, unless a later process has used the broker's ID.
         let at_startup = partition.log_dir().state().at_startup.partitions.get(&partition.replica().dir_name());
         let is_older_copy = at_startup.is_some_and(|info| info.last_shutdown == ShutdownKind::Clean);

@@ -144,6 +144,7 @@ impl LogManager {
         let replica = LocalReplica::new(self.context.clone(), hooks, key, config, log, log_dir.clone(), high_watermark);
         let partition = Partition::new(replica);
         self.partitions.insert(&partition);
+        partition.replica().is_known_intact.set(recovery_info.is_some_and(|info| info.is_assumed_intact));
         partition.replica().has_stale_checkpoint.set(match recovery_info {
             // The previous process has ended between a truncation and its checkpoint.
             Some(info) => info.recovery_point.max(info.log_start) > Some(partition.log().log_end_offset()),
