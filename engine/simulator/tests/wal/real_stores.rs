@@ -59,6 +59,8 @@ impl Fixture {
         let spec =
             ClusterSpec { brokers: 3, has_default_timeouts: true, wal_store: store, configs, ..ClusterSpec::default() };
         let cluster = Cluster::started(1, &spec);
+        // Claiming a slow bucket takes seconds, and what is written before that is replicated directly.
+        assert!(cluster.poll_until(MINUTE, || cluster.metric("sakia_store_owned", "") == 3));
         let admin = KafkaClient::new("admin", &cluster.hosts());
         let batch_bytes = (rate / 4000).max(16_000);
         let preparing = async move {
