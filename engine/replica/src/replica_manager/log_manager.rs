@@ -16,6 +16,7 @@ use sakia_io::{OneshotSender, Sender, TaskPriority, maybe_yield, random_u64, spa
 use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, read_topic_id, restore_stray};
 use sakia_log::{DISK_FULL_RETRY_INTERVAL, Journal, Log, LogError, RecoveryInfo};
 use sakia_metadata::Image;
+use sakia_metadata::image::LeaderRecovery;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use tracing::{info, warn};
@@ -133,6 +134,13 @@ impl LogManager {
             overwrite_stale_checkpoint(&partition).await?;
             return Ok(Some(partition));
         }
+        let node_id = self.context.config.node_id;
+        // An unclean election puts any copy of the log into the ISR, so being eligible then proves nothing.
+        let is_relied_on = self.context.metadata.with_image(|image| {
+            image
+                .partition(&key)
+                .is_some_and(|record| record.is_eligible(node_id) && record.recovery != LeaderRecovery::Recovering)
+        });
         let opened = self.open_log(log_dir, &dir, key, &config, wait_for_release).await;
         let (log, recovery_info) = opened.inspect_err(|error| report_disk_failure(log_dir, key, error))?;
         if recovery_info.is_none() || self.log_dirs.is_superseded(log_dir.state(), &key, &dir) {
@@ -144,7 +152,8 @@ impl LogManager {
         let replica = LocalReplica::new(self.context.clone(), hooks, key, config, log, log_dir.clone(), high_watermark);
         let partition = Partition::new(replica);
         self.partitions.insert(&partition);
-        partition.replica().is_known_intact.set(recovery_info.is_some_and(|info| info.is_assumed_intact));
+        let was_checked = recovery_info.is_some_and(|info| info.is_assumed_intact);
+        partition.replica().is_known_intact.set(was_checked && is_relied_on);
         partition.replica().has_stale_checkpoint.set(match recovery_info {
             // The previous process has ended between a truncation and its checkpoint.
             Some(info) => info.recovery_point.max(info.log_start) > Some(partition.log().log_end_offset()),
