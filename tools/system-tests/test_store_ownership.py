@@ -119,7 +119,7 @@ def test_restore_is_rejected_beside_the_cluster_and_can_be_rehearsed_on_a_copy_o
         restore(rehearsal, NODE, "--accept-loss", changes={"remote.log.storage.url": rehearsal.wal_url})
     assert restore(rehearsal, NODE, "--rehearsal")["done"]
     assert b"order" in rehearsal.start_all().read("orders", 0)
-    with pytest.raises(CommandError, match="another location"):
+    with pytest.raises(CommandError, match=messages.REPAIR_WRONG_URL):
         rehearsal.admin("tier", "repair", production.tier_url, "--yes", node=NODE)
     delete_orders(rehearsal)
     assert production.tiered_segments() >= segments and b"order" in production.read("orders", 0)
