@@ -8,13 +8,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sakia_io::Instant;
+use sakia_store::ownership::log::CHALLENGE_TIMEOUT;
 use tracing::info;
 
 use crate::checkers::checks;
 use crate::checkers::coverage::{self, Check};
 use crate::checkers::history::TopicPartition;
 use crate::checkers::txn_checker;
-use crate::harness::scenario::Simulation;
+use crate::harness::scenario::{Scenario, Simulation};
 
 /// The longest timeouts and backoffs on the path of a request are about 10 seconds. The bound allows for one of them,
 /// and for the failover, the retries and the rebalance that can follow.
@@ -54,7 +55,10 @@ impl ProgressChecker {
 
 /// Heals all faults, and requires that within [`BOUND`] every watched client succeeds, every transaction ends, and
 /// every consumer receives what was written until then.
-pub fn check(Simulation { cluster, history, consumers, .. }: &mut Simulation) {
+///
+/// After a power loss of all nodes, the brokers must first challenge the owner of their stores, which adds to the bound.
+pub fn check(Simulation { cluster, history, consumers, .. }: &mut Simulation, scenario: &Scenario) {
+    let bound = if scenario.has_power_outage() { BOUND + CHALLENGE_TIMEOUT } else { BOUND };
     cluster.heal();
     let progress = &history.progress_checker;
     let healed_at = cluster.world.now();
@@ -64,23 +68,23 @@ pub fn check(Simulation { cluster, history, consumers, .. }: &mut Simulation) {
     let partitions: Vec<TopicPartition> = history.partitions.borrow().keys().cloned().collect();
     let fail = |stalled: &str| -> ! {
         panic!(
-            "no progress within {BOUND:?} after the last fault: {stalled}\n{}",
+            "no progress within {bound:?} after the last fault: {stalled}\n{}",
             checks::describe(cluster, &partitions)
         )
     };
 
-    if cluster.world.run_until(BOUND, |_| !progress.is_waiting()).is_err() {
+    if cluster.world.run_until(bound, |_| !progress.is_waiting()).is_err() {
         let stalled = format!("{:?}", progress.pending.borrow());
         fail(&stalled);
     }
     txn_checker::wait_until_ended(cluster, history, &partitions);
     let ends = checks::high_watermarks(cluster, &partitions);
-    if elapsed() > BOUND {
+    if elapsed() > bound {
         fail(&format!("the transactions ended and the leaders responded after {:?}", elapsed()));
     }
     for consumer in consumers {
         let end = ends[consumer.tp()];
-        if cluster.world.run_until(BOUND.saturating_sub(elapsed()), |_| consumer.position.get() >= end).is_err() {
+        if cluster.world.run_until(bound.saturating_sub(elapsed()), |_| consumer.position.get() >= end).is_err() {
             fail(&format!("{} is at offset {} of {end}", consumer.name(), consumer.position.get()));
         }
     }

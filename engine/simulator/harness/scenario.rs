@@ -384,7 +384,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     run.wait_until(started_at + scenario.duration);
     info!("healing at {:?}", run.cluster.world.now().as_duration());
     if scenario.checks_progress {
-        progress_checker::check(&mut run);
+        progress_checker::check(&mut run, scenario);
     }
     checks::finish(&mut run.cluster, &run.history, &run.consumers);
     run.check_requests(scenario);
