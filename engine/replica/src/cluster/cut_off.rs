@@ -5,12 +5,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::sync::join::join_all;
-use sakia_io::{Instant, TaskPriority, now, sleep, sleep_until};
+use sakia_io::sync::join::{join, join_all};
+use sakia_io::{Instant, Stream, TaskPriority, now, sleep, sleep_until, timeout};
 use sakia_metadata::image::BrokerImage;
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
 use sakia_protocol::ids::BrokerId;
@@ -32,6 +33,15 @@ struct Peer {
     client: PeerClient,
     /// When the peer last listed this broker as live, or `None` if it has since omitted it.
     confirmed_at: Cell<Option<Instant>>,
+}
+
+impl Peer {
+    /// Returns whether the peer's machine is reachable, but nothing listens on its port.
+    async fn is_stopped(&self) -> bool {
+        let PeerAddress { host, port, .. } = self.client.address();
+        let connected = timeout(PROBE_INTERVAL, Stream::connect(host, *port)).await;
+        matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    }
 }
 
 pub(super) struct CutOffDetector {
@@ -71,12 +81,15 @@ impl CutOffDetector {
         let session_timeout = self.context.config.session_timeout;
         while self.lifecycle.is_heartbeat_failing() && self.lifecycle.unfenced_at() == Some(unfenced_at) {
             let started_at = now();
-            join_all(peers.iter().map(|peer| self.probe(peer))).await;
+            let probes = join_all(peers.iter().map(|peer| self.probe(peer)));
+            let (_, are_stopped) = join(probes, join_all(peers.iter().map(Peer::is_stopped))).await;
+            let stopped = peers.iter().zip(are_stopped).filter(|(_, is_stopped)| *is_stopped);
+            let stopped = stopped.map(|(peer, _)| peer.id).collect();
             let is_lost = |peer: &&Peer| peer.confirmed_at.get().is_none_or(|at| now() >= at + session_timeout);
             let lost: BTreeSet<BrokerId> = peers.iter().filter(is_lost).map(|peer| peer.id).collect();
             let is_epoch_obsolete = self.context.registration.get().epoch_to_renew().is_some();
             let has_lost_half = 2 * lost.len() > peers.len();
-            self.publish(has_lost_half.then_some(CutOff { lost, is_epoch_obsolete }));
+            self.publish(has_lost_half.then_some(CutOff { lost, stopped, is_epoch_obsolete }));
             sleep_until(started_at + PROBE_INTERVAL).await;
         }
         self.publish(None);

@@ -13,6 +13,8 @@ use sakia_protocol::ids::BrokerId;
 pub struct CutOff {
     /// The brokers that do not respond, or for which this one is fenced.
     pub(crate) lost: BTreeSet<BrokerId>,
+    /// The lost brokers whose machines refuse connections. They are not running, so they have replaced no leader.
+    pub(crate) stopped: BTreeSet<BrokerId>,
     /// Whether the broker needs a new epoch, as it does once a successor has sealed its WAL stream (R13).
     pub(crate) is_epoch_obsolete: bool,
 }
@@ -20,7 +22,7 @@ pub struct CutOff {
 impl CutOff {
     /// Returns the brokers that presumably still form the cluster.
     pub fn lost_brokers(&self) -> impl Iterator<Item = BrokerId> {
-        self.lost.iter().copied()
+        self.lost.difference(&self.stopped).copied()
     }
 
     /// Returns the lost broker that presumably leads the partition, or `None` if the partition needs none of them.
@@ -32,7 +34,8 @@ impl CutOff {
         if self.lost.contains(&leader) {
             return Some(leader);
         }
-        let follower = partition.isr.iter().map(|member| member.broker).find(|broker| self.lost.contains(broker));
+        let may_lead = |broker: &BrokerId| self.lost.contains(broker) && !self.stopped.contains(broker);
+        let follower = partition.isr.iter().map(|member| member.broker).find(may_lead);
         match partition.wal_ack {
             WalAck::Replica => follower,
             WalAck::Object => follower.or_else(|| self.lost_brokers().next()).filter(|_| self.is_epoch_obsolete),

@@ -483,6 +483,20 @@ fn outage_of_the_controllers_changes_no_route_even_if_a_broker_fails_too() {
 }
 
 #[test]
+fn leader_keeps_serving_after_all_other_processes_have_ended() {
+    let mut cluster = start(vec![vec![2, 1, 3]], &[]);
+    cluster.crash_controller(0, Crash::Kill);
+    cluster.crash_broker(0, Crash::Kill);
+    cluster.crash_broker(2, Crash::Kill);
+    cluster.world.run_for(5 * SECOND);
+    cluster.with_client("app", async |_| {
+        let kafka = KafkaClient::new("app,az=az2", &["az2".to_owned()]);
+        assert_eq!(leaders(&kafka).await, [Some(2)]);
+        assert_eq!(fetch_error(&kafka, 0).await, ErrorCode::None);
+    });
+}
+
+#[test]
 fn relay_that_still_fetches_but_cannot_open_a_session_is_replaced() {
     let cluster = start_with_shared_zone(1, vec![vec![1, 2, 3]]);
     cluster.world.network().refuse_connections(&cluster.brokers[1].machine, &cluster.brokers[0].machine);
