@@ -27,7 +27,11 @@ struct UnevenReplicas {
 
 impl UnevenReplicas {
     fn new(local_retention_bytes: &'static str) -> Self {
-        let topic = [("local.retention.bytes", local_retention_bytes)];
+        Self::with_limit("local.retention.bytes", local_retention_bytes)
+    }
+
+    fn with_limit(key: &'static str, limit: &'static str) -> Self {
+        let topic = [("local.retention.bytes", "-2"), (key, limit)];
         let mut fixture =
             Fixture::with_replicas(1, 3, 3, &topic, &[("remote.log.metadata.topic.replication.factor", "3")]);
         (0..5).for_each(|_| fixture.wait_for_more(1));
@@ -221,6 +225,27 @@ fn removal_of_the_complete_replicas_loses_nothing_that_local_retention_keeps() {
         test.fixture.wait_until_empty();
         assert_eq!((test.fixture.offset(EARLIEST), test.log_of(test.rebuilt).0), (test.start, test.start));
         test.fixture.read_all(FetchSource::Leader);
+    }
+}
+
+#[test]
+fn records_do_not_age_out_of_local_retention_while_their_download_waits() {
+    for restarts in [true, false] {
+        let mut test = UnevenReplicas::with_limit("local.retention.ms", "60000");
+        test.set_store(Availability::Down);
+        test.disable();
+        test.reassign(&[test.rebuilt]);
+        test.wait_until_reassigned();
+        test.fixture.cluster.world.run_for(70 * SECOND);
+        if restarts {
+            test.fixture.cluster.crash_broker(test.rebuilt, Crash::Kill);
+            test.heal();
+        } else {
+            test.fixture.alter("local.retention.ms", "61000");
+        }
+        test.set_store(Availability::Up);
+        test.fixture.wait_until_empty();
+        assert_eq!((test.fixture.offset(EARLIEST), test.log_of(test.rebuilt).0), (0, 0));
     }
 }
 
