@@ -55,6 +55,9 @@ const EXISTING: OpenOptions = OpenOptions { create: false, ..CREATE };
 /// The suffixes of the files that an interrupted operation leaves behind.
 const LEFTOVER_SUFFIXES: [&str; 4] = [fs::TEMP_FILE_SUFFIX, ".deleted", ".cleaned", ".swap"];
 
+/// The smallest unit that a drive writes.
+const SECTOR_BYTES: usize = 512;
+
 const BLOCK_BYTES: u64 = 4096;
 const _: () = assert!(sakia_io::BLOCK == 4096);
 
@@ -338,6 +341,9 @@ impl Recovery<'_> {
         let head = last.file.read(last.end.in_file(), HEADER_LEN).await?;
         // An oversized batch has its own chunk and is written separately.
         let torn_batch = BatchHeader::parse(&head).map_or(0, |header| header.len.min(BATCH_BYTES_MAX));
+        if !closed && !may_be_torn(last, torn_batch.max(HEADER_LEN)).await? {
+            return Ok(Some(format!("log ends at offset {end}, where a batch is complete but invalid")));
+        }
         let in_flight_max = if closed { 0 } else { TAIL_CHUNK_BYTES_MAX.max(torn_batch) };
         // Use a `u64`, because the sum can exceed `Position::MAX`.
         let from = last.end.in_file() + u64::from_usize(in_flight_max);
@@ -750,6 +756,18 @@ impl Recovery<'_> {
     async fn open(&self, base: Offset, options: OpenOptions) -> io::Result<File> {
         File::open(&FileKind::Log.path(self.dir, base), options).await
     }
+}
+
+/// Returns whether an interrupted write explains why the `len` bytes after the valid batches of a segment are invalid.
+/// Such a write leaves whole sectors unwritten, which are zero or beyond the end of the file.
+async fn may_be_torn(segment: &ScannedSegment, len: usize) -> io::Result<bool> {
+    let start = segment.end.in_file();
+    let in_first_sector = SECTOR_BYTES - segment.end.since(segment.end.block()) % SECTOR_BYTES;
+    let sectors_len = in_first_sector + len.saturating_sub(in_first_sector).next_multiple_of(SECTOR_BYTES);
+    let bytes = segment.file.read(start, sectors_len).await?;
+    let (first, rest) = bytes.split_at(in_first_sector.min(bytes.len()));
+    let mut sectors = std::iter::once(first).chain(rest.chunks(SECTOR_BYTES));
+    Ok(bytes.len() < len || sectors.any(|sector| sector.iter().all(|byte| *byte == 0)))
 }
 
 fn too_long(base: Offset, len: u64) -> io::Error {

@@ -336,6 +336,36 @@ fn data_loss_is_reported_if_replica_is_assumed_intact() {
     assert!(reported_data_loss(&site, recovery_info).unwrap().contains("ends at offset 0"));
 }
 
+/// Large batches bypass the journal, and the checkpointed high watermark may be older than they are.
+#[test]
+fn corrupt_last_batch_is_told_from_a_torn_one_after_a_process_crash() {
+    type Change = fn(&mut Vec<u8>, usize);
+    let killed = RecoveryInfo { last_shutdown: ShutdownKind::Killed, ..RecoveryInfo::default() };
+    let changes: [(Change, bool); 6] = [
+        (|bytes, start| bytes[start + 16] ^= 1, true),
+        (|bytes, start| bytes[start + 100_000] ^= 1, true),
+        (|bytes, _| *bytes.last_mut().unwrap() ^= 2, true),
+        (|bytes, start| bytes.truncate(start + 100_000), false),
+        (|bytes, _| bytes[8192..12_288].fill(0), false),
+        (|bytes, start| bytes[start..4096].fill(0), false),
+    ];
+    for (index, (change, is_loss)) in changes.into_iter().enumerate() {
+        let site = TestMachine::new(11);
+        let first = batch(1, 700, 0);
+        let start = first.bytes().len();
+        site.run(async move {
+            let log = open(LogConfig::default(), closed()).await;
+            append(&log, &first).await;
+            append(&log, &batch(1, 300_000, 0)).await;
+            log.close().await.unwrap();
+        });
+        let mut bytes = site.content(FIRST_SEGMENT);
+        change(&mut bytes, start);
+        site.write_file(FIRST_SEGMENT, bytes);
+        assert_eq!(reported_data_loss(&site, killed).is_some(), is_loss, "change {index}");
+    }
+}
+
 #[test]
 fn unconfirmed_log_start_offset_beyond_log_end_is_ignored() {
     for recovery_info in [closed(), crashed()] {

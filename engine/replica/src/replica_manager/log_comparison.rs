@@ -9,6 +9,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +34,6 @@ use crate::shard::log_dir::LogDirs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Lets the wait for a damaged log outlast a restart, after which nothing else shows the damage. The file states where
-/// the log ends, and has no effect once that has changed.
-const INCOMPLETE_FILE: &str = "log-incomplete";
-
 /// Where a log ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct LogEnd {
@@ -59,12 +56,32 @@ impl LogEnd {
 }
 
 /// Why a replica compares its log, which determines how long it waits for the others.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Doubt {
     /// Writes that were not synced may be lost. The wait ends after `replica.lag.time.max.ms`.
     Unsynced,
     /// The log is corrupt or an older copy. Only an operator ends the wait.
-    Damaged,
+    Corrupt,
+}
+
+impl Doubt {
+    /// Returns the file that lets the doubt outlast a restart or another election, after which nothing else shows it.
+    /// The file states where the log ends, and has no effect once that has changed.
+    fn marker(self, partition: &Partition) -> PathBuf {
+        partition.log().dir().join(match self {
+            Self::Unsynced => "log-unsynced",
+            Self::Corrupt => "log-incomplete",
+        })
+    }
+
+    async fn read_marked(partition: &Partition, end: LogEnd) -> Option<Self> {
+        for doubt in [Self::Corrupt, Self::Unsynced] {
+            if fs::read_file(&doubt.marker(partition)).await.is_ok_and(|content| content == end.encode()) {
+                return Some(doubt);
+            }
+        }
+        None
+    }
 }
 
 enum Decision {
@@ -113,12 +130,12 @@ impl LogComparison {
         let key = partition.key();
         partition.wait_until_written().await;
         let own = LogEnd { epoch: partition.log().latest_epoch(), offset: partition.log().log_end_offset() };
-        let marker = partition.log().dir().join(INCOMPLETE_FILE);
-        let is_marked = fs::read_file(&marker).await.is_ok_and(|content| content == own.encode());
-        let doubt = if is_marked { Some(Doubt::Damaged) } else { self.doubt(&partition, epoch) };
-        if doubt == Some(Doubt::Damaged)
-            && !is_marked
-            && let Err(error) = fs::replace_file(&marker, own.encode()).await
+        let marked = Doubt::read_marked(&partition, own).await;
+        let doubt = marked.max(self.doubt(&partition, epoch));
+        let marker = doubt.map(|doubt| doubt.marker(&partition));
+        if let Some(marker) = &marker
+            && doubt != marked
+            && let Err(error) = fs::replace_file(marker, own.encode()).await
         {
             warn!(file = %marker.display(), %error, "failed to mark a log as incomplete");
         }
@@ -127,7 +144,7 @@ impl LogComparison {
             None => true,
         };
         if may_lead {
-            if doubt == Some(Doubt::Damaged) {
+            if let Some(marker) = marker {
                 // A file that remains can only cause another comparison.
                 let _ = fs::remove_file(&marker).await;
             }
@@ -150,7 +167,7 @@ impl LogComparison {
         // A log that was closed cleanly stays eligible, unless a later process has used the broker's ID.
         let at_startup = partition.log_dir().state().at_startup.partitions.get(&partition.replica().dir_name());
         let is_older_copy = at_startup.is_some_and(|info| info.last_shutdown == ShutdownKind::Clean);
-        Some(if is_older_copy || self.log_dirs.has_found_data_loss() { Doubt::Damaged } else { Doubt::Unsynced })
+        Some(if is_older_copy || self.log_dirs.has_found_data_loss() { Doubt::Corrupt } else { Doubt::Unsynced })
     }
 
     /// Returns `true` once the replica may lead, and `false` once its leadership has ended.
@@ -165,11 +182,11 @@ impl LogComparison {
                 return false;
             }
             let is_overdue = now() - started_at >= self.context.config.replica.max_lag;
-            let may_wait = !is_overdue || (doubt == Doubt::Damaged && !self.allows_unclean_election(&key));
+            let may_wait = !is_overdue || (doubt == Doubt::Corrupt && !self.allows_unclean_election(&key));
             match self.decide(partition, &record, own, may_wait) {
                 Decision::Lead => return true,
                 Decision::WaitFor(broker) => {
-                    if doubt == Doubt::Damaged && self.wait_log.record(1, now().as_duration()).is_some() {
+                    if doubt == Doubt::Corrupt && self.wait_log.record(1, now().as_duration()).is_some() {
                         warn!(
                             topic, partition = %key.partition, %broker,
                             "this log is damaged or an older copy, so the partition waits for the replica on another \

@@ -189,13 +189,16 @@ fn older_copy_of_the_last_eligible_replica_gives_way_to_the_most_complete_one() 
         test.cluster.stop_broker(0);
         put_back(&test.cluster, snapshot);
         test.cluster.start_broker(2);
-        if is_clean_copy {
-            // The broker knows that the copy is old, so it waits for any length of time, and across restarts.
-            for _ in 0..2 {
-                test.cluster.start_broker(0);
-                test.cluster.world.run_for(20 * SECOND);
-                assert_ne!(produce_error(&test.cluster, 0, &test.tp), ErrorCode::None);
+        // A broker that knows that the copy is old waits for any length of time. Any wait continues after a restart.
+        for _ in 0..2 {
+            test.cluster.start_broker(0);
+            test.cluster.world.run_for(if is_clean_copy { 20 * SECOND } else { SECOND / 2 });
+            assert_ne!(produce_error(&test.cluster, 0, &test.tp), ErrorCode::None);
+            if is_clean_copy {
                 test.cluster.stop_broker(0);
+            } else {
+                // A clean stop would last until the wait has ended.
+                test.cluster.crash_broker(0, Crash::Kill);
             }
         }
         test.finish();
