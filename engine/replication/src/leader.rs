@@ -407,25 +407,22 @@ impl LeaderState {
                 !self.ack_rule.waits_for_replicas() && follower.trails_by_at_most(self.candidate_lag_max() / 2, now);
             if is_close_enough { self.epoch_start } else { self.high_watermark.max(self.epoch_start) }
         };
-        let has_uncommitted = |follower: &FollowerProgress| follower.end() > Some(self.high_watermark);
-        let would_commit = || {
-            let outside = self.followers.iter().filter(|follower| !self.isr.contains(&follower.broker));
-            let ahead = outside.filter(|follower| follower.live_epoch().is_some() && has_uncommitted(follower)).count();
-            self.spare_replicas().is_some_and(|spare| usize::try_from(-spare).is_ok_and(|missing| ahead >= missing))
-        };
-        let is_useful = |follower: &FollowerProgress| {
-            self.has_enough_replicas()
-                || follower.is_caught_up(self.written_offset, now, self.lag_max)
-                || (has_uncommitted(follower) && would_commit())
-        };
-        let joins = |follower: &&FollowerProgress| {
+        let is_candidate = |follower: &&FollowerProgress| {
             !self.isr.contains(&follower.broker)
                 && !follower.is_silent_since_removal
                 && follower.live_epoch().is_some()
                 && follower.end().is_some_and(|end| end >= goal(follower))
-                && is_useful(follower)
         };
-        let joiners: Vec<BrokerId> = self.followers.iter().filter(joins).map(|follower| follower.broker).collect();
+        let candidates = || self.followers.iter().filter(is_candidate);
+        let has_uncommitted = |follower: &&FollowerProgress| follower.end() > Some(self.high_watermark);
+        let ahead = candidates().filter(has_uncommitted).count();
+        let would_commit = self.spare_replicas().is_some_and(|spare| ahead >= spare.min(0).unsigned_abs());
+        let is_useful = |follower: &&FollowerProgress| {
+            self.has_enough_replicas()
+                || follower.is_caught_up(self.written_offset, now, self.lag_max)
+                || (would_commit && has_uncommitted(follower))
+        };
+        let joiners: Vec<BrokerId> = candidates().filter(is_useful).map(|follower| follower.broker).collect();
         if joiners.is_empty() {
             return None;
         }

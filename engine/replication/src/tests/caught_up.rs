@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::SessionClock;
+use crate::leader::PartitionChange;
 
 /// Simulates a steady load of one record per millisecond. An object is frozen every 10 ms and takes 5 ms to upload, 4
 /// ms to download and 1 ms to write. The follower fetches after each response and each write.
@@ -80,6 +81,28 @@ fn stalled_follower_leaves_isr_after_lag_time() {
     assert_eq!(proposal.isr, [(ME, registration(ME))]);
     assert_eq!(leader.high_watermark(), at(40));
     assert_eq!(leader.maybe_shrink_isr(ms(30_002)), None, "one proposal at a time");
+}
+
+#[test]
+fn stalled_followers_rejoin_an_isr_that_is_too_small_only_if_that_commits_records() {
+    let mut leader = LeaderState::new(LeaderInit { min_insync: 3, ..leadership(&[OTHER, THIRD], 100) }, ms(0));
+    let fetch_at = |leader: &mut LeaderState, broker, end, now| {
+        leader.on_follower_fetch(&checked(fetch(broker, (1, now), end), leader, 100), ms(now));
+    };
+    let change = |epoch, isr| PartitionChange {
+        partition_epoch: PartitionEpoch::new(epoch),
+        replicas: vec![ME, OTHER, THIRD],
+        isr,
+    };
+    fetch_at(&mut leader, OTHER, 40, 10);
+    leader.on_partition_change(change(11, vec![ME, THIRD]), ms(20));
+    fetch_at(&mut leader, THIRD, 50, 30);
+    leader.on_partition_change(change(12, vec![ME]), ms(40));
+
+    fetch_at(&mut leader, OTHER, 40, 31_000);
+    assert_eq!(leader.maybe_expand_isr(ms(31_000)), None, "the other follower has not fetched since its removal");
+    fetch_at(&mut leader, THIRD, 50, 31_010);
+    assert_eq!(leader.maybe_expand_isr(ms(31_010)).map(|proposal| proposal.isr.len()), Some(3));
 }
 
 #[test]
