@@ -501,7 +501,7 @@ impl Log {
     pub async fn discard(&self) {
         let _maintenance = self.0.store.maintenance_lock.lock().await;
         let _write_guard = self.0.writer.write_lock.lock().await;
-        if self.0.health.is_open() {
+        if !self.0.health.is_closed() {
             self.mark_closed();
             self.0.store.segments_mut().close_files();
         }
