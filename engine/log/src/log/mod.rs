@@ -792,6 +792,12 @@ impl Log {
         }
     }
 
+    /// Like [`Self::expire_producers`], after a replica has copied batches that may have been produced long ago.
+    pub async fn expire_copied_producers(&self, now_ms: i64, expiration: Duration) {
+        self.0.producers.borrow_mut().last_expiration_offset = self.log_end_offset();
+        self.expire_producers(now_ms, expiration).await;
+    }
+
     /// Rebuilds the producer state at offset `end`, without the producers that have expired.
     async fn producers_at(&self, end: Offset) -> Result<ProducerState, LogError> {
         let mut state = producers_at(&self.0.reader, end).await?;

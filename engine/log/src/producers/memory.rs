@@ -116,7 +116,7 @@ impl ProducerMemory {
         }
     }
 
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.budget.in_use() >= self.budget.limit()
     }
 

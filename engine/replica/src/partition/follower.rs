@@ -467,6 +467,9 @@ impl Follower {
 
     /// Counts records in the reassignment metrics and against the follower throttle.
     fn record_copied(&self, replica: &LocalReplica, bytes: usize, source: Source) {
+        if !self.status.is_in_isr {
+            replica.has_copied_producers.set(true);
+        }
         if self.status.is_new {
             let metrics = &replica.metrics.reassignment;
             let counter = if matches!(source, Source::Leader) { &metrics.bytes_in } else { &metrics.wal_bytes_in };

@@ -105,17 +105,33 @@ impl Maintenance {
     async fn run_producer_expiry_loop(self: Rc<Self>) {
         loop {
             sleep(self.context.config.transactions.producer_id_expiration_check_interval).await;
-            let expiration = self.context.metadata.broker_config().current().transactions.producer_id_expiration;
             for partition in self.partitions.keys().iter().filter_map(|key| self.partitions.get(key)) {
-                partition.log().expire_producers(wall_clock_ms(), expiration).await;
+                partition.log().expire_producers(wall_clock_ms(), self.producer_id_expiration()).await;
             }
         }
+    }
+
+    /// Removes the producers that replicas have revived by copying old batches, so that those take no memory from
+    /// active ones.
+    async fn expire_copied_producers(&self) {
+        for partition in self.partitions.keys().iter().filter_map(|key| self.partitions.get(key)) {
+            if partition.replica().has_copied_producers.take() {
+                partition.log().expire_copied_producers(wall_clock_ms(), self.producer_id_expiration()).await;
+            }
+        }
+    }
+
+    fn producer_id_expiration(&self) -> Duration {
+        self.context.metadata.broker_config().current().transactions.producer_id_expiration
     }
 
     async fn run_lending_loop(self: Rc<Self>) {
         loop {
             sleep(LENDING_INTERVAL).await;
             self.context.lend_to_producers();
+            if self.context.producer_memory.is_exhausted() {
+                self.expire_copied_producers().await;
+            }
         }
     }
 

@@ -175,6 +175,18 @@ fn follower_far_above_its_limit_pauses_partitions_with_new_producers_until_other
 }
 
 #[test]
+fn expired_producers_that_a_replica_copies_do_not_exhaust_its_memory() {
+    let mut cluster = start(1, 1, &[1], &[("producer.id.expiration.ms", "5000")]);
+    cluster.stop_broker(1);
+    assert!(produce(&cluster, 1, 0..12_000, 1, 0).iter().all(Result::is_ok));
+    run(&cluster, async |_| sleep(Duration::from_secs(6)).await);
+    cluster.start_broker(1);
+    wait_for_partitions(&cluster, 1, 2);
+    assert!(state_bytes(&cluster, 0) > SMALL_LIMIT_BYTES, "the producers should not fit");
+    assert!(state_bytes(&cluster, 1) < SMALL_LIMIT_BYTES);
+}
+
+#[test]
 fn one_partition_can_use_the_memory_of_all_shards_and_only_expiration_frees_it() {
     let expiration = [("producer.id.expiration.ms", "30000"), ("producer.id.expiration.check.interval.ms", "5000")];
     let cluster = start(4, 1, &[0], &expiration);
