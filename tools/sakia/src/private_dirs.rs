@@ -13,8 +13,8 @@ use tracing::warn;
 /// The mode bit of a directory that all users share.
 const STICKY: u32 = 0o1000;
 
-/// How the names of a node's directories begin, apart from those of partitions.
-const PREFIXES: [&str; 4] = ["journal.", "segments.", "sakia-", "remote-log-index-cache"];
+/// The directories of a node that have no ID in their names.
+const FIXED_NAMES: [&str; 3] = ["__cluster_metadata-0", "sakia-inventory", "remote-log-index-cache"];
 
 pub(crate) fn apply(log_dirs: &[PathBuf]) {
     // The node itself reports a directory that is missing.
@@ -34,12 +34,14 @@ fn make_log_dir_private(dir: &Path) -> io::Result<()> {
         let name = entry.file_name();
         if !entry.file_type()?.is_dir() {
             files.push(entry.path());
-        } else if name.to_str().is_some_and(is_node_dir) {
+        } else if name.to_str().is_some_and(|name| is_node_dir(name, &entry.path())) {
             own_dirs.push(entry.path());
         } else if name != "lost+found" {
             is_shared = true;
         }
     }
+    // If no node has run here, the files are those of another program.
+    is_shared |= own_dirs.is_empty() && !files.is_empty() && !dir.join("meta.properties").exists();
     let mut result = Ok(());
     for path in own_dirs.iter().chain(files.iter().filter(|_| !is_shared)) {
         result = result.and(make_tree_private(path));
@@ -54,11 +56,11 @@ fn make_log_dir_private(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn is_node_dir(name: &str) -> bool {
-    let is_partition = name
-        .rsplit_once('-')
-        .is_some_and(|(_, suffix)| suffix.parse::<u32>().is_ok() || ["delete", "future", "stray"].contains(&suffix));
-    is_partition || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+/// The name of a partition directory proves nothing, because `postgres-16` is one too.
+fn is_node_dir(name: &str, path: &Path) -> bool {
+    let id = name.strip_prefix("journal.").or_else(|| name.strip_prefix("segments."));
+    let has_id = id.and_then(|id| id.get(..16)).is_some_and(|id| u64::from_str_radix(id, 16).is_ok());
+    has_id || FIXED_NAMES.contains(&name) || path.join("partition.metadata").exists()
 }
 
 #[cfg(test)]
@@ -79,8 +81,14 @@ mod tests {
             ("shared/notes", 0o644),
             ("shared/www/", 0o755),
             ("shared/www/index.html", 0o644),
-            ("shared/journal.1/", 0o700),
+            ("shared/postgres-16/", 0o755),
+            ("shared/sakia-0.1.0/", 0o755),
+            ("shared/journal.old/", 0o755),
+            ("shared/journal.0102030405060708/", 0o700),
             ("shared/orders-0.1f-stray/", 0o700),
+            ("shared/orders-0.1f-stray/partition.metadata", 0o600),
+            ("unused/", 0o755),
+            ("unused/notes", 0o644),
         ];
         for (name, _) in entries {
             let path = root.join(name);
@@ -89,7 +97,7 @@ mod tests {
             fs::set_permissions(&path, fs::Permissions::from_mode(if is_dir { 0o755 } else { 0o644 })).unwrap();
         }
         symlink(root.join("shared/www"), root.join("own/link")).unwrap();
-        apply(&[root.join("own"), root.join("shared"), root.join("missing")]);
+        apply(&[root.join("own"), root.join("shared"), root.join("unused"), root.join("missing")]);
         let modes =
             entries.map(|(name, _)| (name, fs::metadata(root.join(name)).unwrap().permissions().mode() & 0o777));
         fs::remove_dir_all(&root).unwrap();
