@@ -147,18 +147,22 @@ impl Sources {
     /// Reads a file in Java's properties format. As in Kafka, it is in Latin-1, unless it has a byte order mark.
     fn read_file(path: &Path) -> Result<Self, CliError> {
         let bytes = user_file::read(path).map_err(|error| unreadable(path, &error))?;
-        Self::parse(path, PropertiesIter::new(bytes.as_slice()))
+        if encoding_rs::Encoding::for_bom(&bytes).is_some() {
+            return Self::parse(path, &user_file::decode(&bytes).map_err(|error| unreadable(path, &error))?);
+        }
+        // The default of the parser is Windows-1252, which differs in 27 characters.
+        Self::parse(path, &encoding_rs::mem::decode_latin1(&bytes))
     }
 
     /// Reads the file of a `FileConfigProvider`, which Kafka decodes as UTF-8.
     fn read_utf8_file(path: &Path) -> Result<Self, CliError> {
         let text = user_file::read_text(path).map_err(|error| unreadable(path, &error))?;
-        Self::parse(path, PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8))
+        Self::parse(path, &text)
     }
 
-    fn parse(path: &Path, entries: PropertiesIter<&[u8]>) -> Result<Self, CliError> {
+    fn parse(path: &Path, text: &str) -> Result<Self, CliError> {
         let mut sources = Self::default();
-        for entry in entries {
+        for entry in PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8) {
             let entry = entry.map_err(|error| unreadable(path, &error))?;
             if let LineContent::KVPair(name, value) = entry.content() {
                 sources.set(name, value, Origin::File { path: path.to_owned(), line: entry.line_number() });
@@ -269,6 +273,16 @@ fn escape(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_is_latin1_unless_it_has_a_byte_order_mark() {
+        let path = std::env::temp_dir().join(format!("sakia-latin1-{}", std::process::id()));
+        for (content, expected) in [("rack=ß€", "\u{c3}\u{9f}\u{e2}\u{82}\u{ac}"), ("\u{feff}rack=ß€", "ß€")] {
+            std::fs::write(&path, content).unwrap();
+            assert_eq!(read_file(&path).unwrap()["rack"], expected);
+        }
+        std::fs::remove_file(&path).unwrap();
+    }
 
     #[test]
     fn properties_round_trip() {
