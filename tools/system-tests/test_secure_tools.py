@@ -52,6 +52,15 @@ def dev(module_sandbox):
     return SecureDev(module_sandbox)
 
 
+def test_bucket_rejects_the_public_key(dev):
+    def list_objects(secret_key):
+        url = f"http://127.0.0.1:{dev.cluster.port(1) - 92}/sakia-wal?list-type=2"
+        signing = f"--aws-sigv4 aws:amz:us-east-1:s3 -u sakia:{secret_key} -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'"
+        return dev.shell(f"curl -s -o /dev/null -w '%{{http_code}}' {signing} '{url}'")
+
+    assert [list_objects(key) for key in ("sakia-secret", (dev.dir / "bucket.key").read_text().strip())] == ["403", "200"]
+
+
 def test_printed_commands_work(dev):
     lines = [line for line in dev.examples if not line.startswith("kafka-") and "--restart" not in line]
     _, consumed, consumed_by_kcat, _, acls, metrics = map(dev.shell, lines)

@@ -10,6 +10,7 @@ use sakia_bucket::BucketConfig;
 use sakia_cli::OutputArgs;
 use sakia_cli::error::CliError;
 use sakia_cli::stop::{self, Input};
+use sakia_io::user_file;
 use sakia_remote::profile::StoreProfile;
 
 use crate::logging;
@@ -74,6 +75,9 @@ pub(crate) struct BucketArgs {
     port: u16,
     #[command(flatten)]
     store: ProfileArgs,
+    /// File with the secret key that replaces the public one
+    #[arg(long, hide = true)]
+    secret_key_file: Option<PathBuf>,
     /// Whether to stop when standard input is closed
     #[arg(long, hide = true, value_enum, default_value_t = Input::Ignored)]
     input: Input,
@@ -85,11 +89,15 @@ pub(crate) struct BucketArgs {
 /// shutdown does not need to wait for anything.
 pub(crate) fn run(args: &BucketArgs) -> Result<(), CliError> {
     logging::init(args.output.format());
-    let config = BucketConfig {
+    let mut config = BucketConfig {
         listen: SocketAddr::new(args.host, args.port),
         profile: args.store.profile(),
         ..BucketConfig::new(args.data.clone())
     };
+    if let Some(file) = &args.secret_key_file {
+        let unreadable = |error| CliError::invalid(format!("cannot read {}: {error}", file.display()));
+        user_file::read_text(file).map_err(unreadable)?.trim().clone_into(&mut config.secret_key);
+    }
     let (stop_sender, stop) = mpsc::channel();
     stop::on_signal(stop_sender.clone(), || ()).map_err(CliError::failed)?;
     stop::on_input_end(args.input, stop_sender, ()).map_err(CliError::failed)?;

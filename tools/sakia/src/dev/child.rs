@@ -11,7 +11,8 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use super::DevArgs;
-use super::layout::{ACCESS_KEY, ClusterProcess, Layout, SECRET_KEY};
+use super::layout::{ACCESS_KEY, ClusterProcess, Layout};
+use super::secure;
 use sakia_cli::error::CliError;
 use sakia_cli::properties;
 
@@ -40,6 +41,9 @@ impl Process {
                 command.arg("bucket").arg("--data").arg(dir.unwrap_or_else(|| layout.dir(member)));
                 command.args(["--port", &layout.port(member).to_string()]);
                 command.args(args.store.bucket_options());
+                if layout.is_secure {
+                    command.arg("--secret-key-file").arg(secure::path(layout, secure::BUCKET_KEY_FILE));
+                }
             }
             ClusterProcess::Console => {
                 command.arg("console").arg("--command-config").arg(layout.properties_file(member));
@@ -59,7 +63,7 @@ impl Process {
                 command.env_remove(&variable);
             }
         }
-        command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
+        command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", secure::bucket_key(layout)?.expose());
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log).process_group(0);
         let child = command.spawn().map_err(failed)?;
         Ok(Self { member, child, log_start, exit_status: None })

@@ -214,7 +214,7 @@ fn start_and_monitor(
     if !wait_until_ready(processes, layout, events, &[ClusterProcess::Console], is_listening)? {
         return Ok(());
     }
-    let round_trip = round_trip::measure(&layout.storage_url())?;
+    let round_trip = round_trip::measure(layout)?;
     // The load stops when this function returns, while the brokers are still running.
     let _load = layout.load_rate.map(|rate| BackgroundLoad::start(layout, rate, args.output.format())).transpose()?;
     let pids: Vec<(ClusterProcess, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();

@@ -13,7 +13,8 @@ use sakia_store::ObjectStore;
 use sakia_store::s3::{self, S3Config, S3Credentials};
 use usize_cast::FromUsize;
 
-use super::layout::{ACCESS_KEY, SECRET_KEY};
+use super::layout::{ACCESS_KEY, Layout};
+use super::secure;
 
 /// The size of the probe object, which matches a WAL object under medium load.
 pub(super) const OBJECT_BYTES: usize = 400_000;
@@ -27,10 +28,10 @@ pub(super) struct RoundTrip {
 }
 
 /// Writes, reads and deletes an object several times, and returns the median latencies.
-pub(super) fn measure(url: &str) -> Result<RoundTrip, CliError> {
-    let credentials =
-        S3Credentials { access_key: ACCESS_KEY.to_owned(), secret_key: SECRET_KEY.to_owned(), session_token: None };
-    let StorageUrl::S3(url) = StorageUrl::parse(url).map_err(CliError::failed)? else {
+pub(super) fn measure(layout: &Layout) -> Result<RoundTrip, CliError> {
+    let secret_key = secure::bucket_key(layout)?.expose().to_owned();
+    let credentials = S3Credentials { access_key: ACCESS_KEY.to_owned(), secret_key, session_token: None };
+    let StorageUrl::S3(url) = StorageUrl::parse(&layout.storage_url()).map_err(CliError::failed)? else {
         unreachable!("the development bucket has an S3 URL");
     };
     let bucket = s3::open(&S3Config { threads: 1, ..S3Config::new(url, credentials) }).map_err(CliError::failed)?;

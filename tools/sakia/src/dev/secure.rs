@@ -23,7 +23,7 @@ use sakia_security::Secret;
 use sakia_security::sasl::scram::MIN_ITERATIONS;
 
 use super::POLL_INTERVAL;
-use super::layout::{ClusterProcess, Layout};
+use super::layout::{ClusterProcess, Layout, SECRET_KEY};
 
 /// The super user.
 pub(super) const ADMIN: &str = "admin";
@@ -38,6 +38,7 @@ const CA_FILE: &str = "ca.pem";
 /// The private key and the certificate of all nodes.
 const NODE_FILE: &str = "node.pem";
 const TOKEN_FILE: &str = "http.token";
+pub(super) const BUCKET_KEY_FILE: &str = "bucket.key";
 
 const NODE_NAME: &str = "sakia-dev-node";
 const MECHANISM: ScramMechanism = ScramMechanism::Sha512;
@@ -99,6 +100,11 @@ pub(super) fn node_connector(layout: &Layout) -> Result<Connector, CliError> {
     let mut properties = to_properties([("security.protocol", "SSL")]);
     properties.extend(truststore(layout).into_iter().chain(keystore(layout)));
     Ok(Connector::from_properties(&properties)?)
+}
+
+/// Returns the secret key of the bucket. Every record passes through the bucket, so a secured cluster has its own key.
+pub(super) fn bucket_key(layout: &Layout) -> Result<Secret, CliError> {
+    if layout.is_secure { keep_secret(layout, BUCKET_KEY_FILE) } else { Ok(Secret::new(SECRET_KEY)) }
 }
 
 pub(super) struct Credentials {
