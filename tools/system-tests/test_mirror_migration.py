@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from confluent_kafka import KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, ConfigResource
 
 from support.cluster import CommandError, EmbeddedBucketCluster
 from support.confluent import committed_offset, open_consumer
@@ -256,7 +256,20 @@ def test_forced_promotion_lists_the_default_retention_of_topics_that_the_source_
         promote(cluster, source.address, "dropped")
     promotion = promote(cluster, source.address, "--all", "--force")
     listed = [it["items"] for it in promotion["warnings"] + promotion["accepted"] if it["id"] == "retention.ms"]
-    assert listed == [["dropped", "replaced"], ["intact"]]
+    assert listed == [["dropped", "intact", "replaced"], ["intact"]]
+
+
+def test_forced_promotion_applies_a_shorter_default_retention_only_if_that_is_accepted(sandbox, source, cluster):
+    for name in ("kept", "accepted"):
+        source.create(name)
+    start_mirror(sandbox, source.address, cluster, "kept", "accepted", "--no-acls")
+    wait_until_copied(cluster, source.address, ["kept", "accepted"])
+    promote(cluster, source.address, "kept", "--force")
+    promote(cluster, source.address, "accepted", "--force", "--accept", "retention.ms")
+    admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
+    described = admin.describe_configs([ConfigResource("topic", name) for name in ("kept", "accepted")])
+    retention = {topic.name: configs.result(30)["retention.ms"].value for topic, configs in described.items()}
+    assert retention == {"kept": "-1", "accepted": "604800000"}
 
 
 def test_promotion_stops_if_the_mirror_copies_a_risk_at_the_last_moment(sandbox, source, cluster):

@@ -15,10 +15,10 @@ use sakia_config::{MIRROR_SOURCE, MIRROR_STATE, MirrorState};
 use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::mirror_heartbeat::MirrorReport;
 
-use crate::check::{check_promotion, check_without_source};
+use crate::check::{check_promotion, check_protected};
 use crate::offsets::{CopiedGroups, OffsetSync};
 use crate::position::{CopyError, Position, locate};
-use crate::retention::protective_configs;
+use crate::retention::{is_loss_by_default, protective_configs};
 use crate::target::{
     LeaderState, TargetTopic, TargetTopics, describe_topics, partitions_of, retry_unless, selected_topics,
     source_identity,
@@ -71,8 +71,8 @@ pub struct Promotion {
     clusters: Option<Clusters>,
     /// The topics that this promotion has fenced in the source.
     source_fences: BTreeSet<String>,
-    /// The topics whose configs could not be compared with those of their source, at any step of this promotion.
-    without_source: BTreeSet<String>,
+    /// The topics that a forced promotion protects from the target's defaults, as found at any of its steps.
+    protected: BTreeSet<String>,
 }
 
 impl Promotion {
@@ -95,7 +95,7 @@ impl Promotion {
             topics,
             clusters: None,
             source_fences: BTreeSet::new(),
-            without_source: BTreeSet::new(),
+            protected: BTreeSet::new(),
         })
     }
 
@@ -114,9 +114,10 @@ impl Promotion {
 
     /// Returns the differences between the clusters that would lose records, widen access or lock clients out.
     ///
-    /// A promotion that `is_forced` also includes the topics that the source no longer has. The configs with which
-    /// [`Self::finish`] will keep their records are added.
-    pub fn risks(&mut self, is_forced: bool) -> Vec<Finding> {
+    /// A promotion that `is_forced` goes ahead with topics that the source no longer has, and with those that a default
+    /// of the target would shorten. The configs with which [`Self::finish`] will keep their records are added, unless
+    /// that finding is `accepted`.
+    pub fn risks(&mut self, is_forced: bool, accepted: &[String]) -> Vec<Finding> {
         let topics = self.topics();
         let mut findings = self
             .clusters
@@ -124,8 +125,11 @@ impl Promotion {
             .map_or_else(Vec::new, |clusters| check_promotion(clusters, topics, &self.target_options));
         if is_forced {
             let topics = self.topics_without_source();
-            self.without_source.extend(topics);
-            findings.splice(..0, check_without_source(&mut self.client, &self.without_source, &self.target_options));
+            self.protected.extend(topics);
+            let losses =
+                findings.iter().filter(|finding| is_loss_by_default(finding) && !accepted.contains(&finding.id));
+            self.protected.extend(losses.flat_map(|finding| finding.items.clone()));
+            findings.splice(..0, check_protected(&mut self.client, &self.protected, &self.target_options));
         }
         findings
     }
@@ -336,7 +340,7 @@ impl Promotion {
         });
         let queries = partitions_of(&self.topics).into_iter().map(|partition| (partition, ())).collect();
         let aborted = self.client.on_leaders(&queries, abort_transactions).complete()?.into_values().sum();
-        let mut protective = protective_configs(&mut self.client, &self.without_source)?;
+        let mut protective = protective_configs(&mut self.client, &self.protected)?;
         let mut topics_by_configs: BTreeMap<Configs, Vec<&str>> = BTreeMap::new();
         for name in self.topics.keys() {
             topics_by_configs.entry(protective.remove(name).unwrap_or_default()).or_default().push(name);

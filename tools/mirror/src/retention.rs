@@ -1,4 +1,4 @@
-//! Keeps the records of a topic that is promoted without its source.
+//! Keeps the records of a topic that is promoted by force, above all without its source.
 //!
 //! A copy has only the configs that were set on its source, and the source's defaults are lost with it. They may have
 //! kept every record, or compacted the topic, so no default of the target may take their place unasked.
@@ -7,10 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_client::ClusterClient;
 
+use crate::check::{Finding, Risk};
 use crate::position::CopyError;
 use crate::topics::{CLEANUP_POLICY, ClusterConfigs, Configs, DescribedConfigs, has_policy, keeps_fewer_records};
 
 pub(crate) const LIMITS: [&str; 2] = ["retention.ms", "retention.bytes"];
+
+/// Returns whether a finding lists topics that may need [`protective_configs`].
+pub(crate) fn is_loss_by_default(finding: &Finding) -> bool {
+    finding.risk == Risk::LosesRecords && (finding.id == CLEANUP_POLICY || LIMITS.contains(&finding.id.as_str()))
+}
 
 /// Returns the configs that each topic needs so that no default of the target removes its records.
 pub(crate) fn protective_configs(

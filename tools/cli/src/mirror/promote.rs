@@ -167,7 +167,7 @@ fn prepare(
 
 /// Returns the findings of the promotion, or fails unless the arguments accept all that lose records or widen access.
 fn accepted_risks(promotion: &mut Promotion, args: &PromoteArgs) -> Result<Vec<Finding>, CliError> {
-    let mut findings = promotion.risks(args.force);
+    let mut findings = promotion.risks(args.force, &args.accept);
     let is_blocking = |finding: &Finding| finding.risk != Risk::Differs && !args.accept.contains(&finding.id);
     if args.force || !findings.iter().any(is_blocking) {
         return Ok(findings);

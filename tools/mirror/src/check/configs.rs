@@ -248,7 +248,7 @@ pub(super) fn report_protective_configs(planned: &BTreeMap<String, Configs>, fin
     }
     for ((key, value), topics) in topics {
         let message =
-            format!("The source's default {key} is not known, so these topics get {key}={value} to keep their records");
+            format!("The default {key} may remove records that the source kept, so these topics get {key}={value}");
         let reset = findings.for_target(&format!("sakia topic alter TOPIC --delete {key}"));
         let fix =
             format!("Before the disks fill, set the source's value, or apply the target's default with `{reset}`.");

@@ -151,8 +151,8 @@ pub(crate) fn check_promotion(clusters: &mut Clusters, topics: Vec<String>, targ
     findings.worst_first()
 }
 
-/// Lists the configs that a promotion will set on topics whose source cannot be compared.
-pub(crate) fn check_without_source(
+/// Lists the configs that a promotion will set on topics to protect them from the target's defaults.
+pub(crate) fn check_protected(
     target: &mut ClusterClient,
     topics: &BTreeSet<String>,
     target_options: &[String],
