@@ -132,7 +132,8 @@ impl Topics {
         }
         self.bootstrap.connect().and_then(|mut client| client.delete_topics(&created)).map_err(|error| {
             let names = created.join(" ");
-            format!("Failed to delete the benchmark's topics ({error}). Run `sakia topic delete {names}`.")
+            let servers = Vec::from_iter(self.bootstrap.addresses.iter().map(ToString::to_string)).join(",");
+            format!("Failed to delete the benchmark's topics ({error}). Run `sakia topic delete -b {servers} {names}`.")
         })
     }
 }
