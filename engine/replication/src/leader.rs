@@ -399,7 +399,7 @@ impl LeaderState {
     /// In `object` mode the high watermark waits for no follower, so under continuous load none may ever reach it. A
     /// follower that was recently caught up then joins as well (R18).
     ///
-    /// The high watermark stands still while the ISR is too small, so even a stalled follower has reached it. One that
+    /// The high watermark is constant while the ISR is too small, so even a stalled follower has reached it. One that
     /// lags enough to be removed again joins only if that commits records.
     pub fn maybe_expand_isr(&mut self, now: Duration) -> Option<IsrProposal> {
         let goal = |follower: &FollowerProgress| {

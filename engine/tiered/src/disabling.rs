@@ -41,7 +41,7 @@ const DEBUGGING_REPLICA_ID: i32 = -2;
 const SEGMENT_BYTES: usize = 16 << 20;
 
 /// The share of its file system that a download leaves free. It is below the share at which eviction starts, so that
-/// the segments of other topics can make room.
+/// the segments of other topics can be evicted.
 const FREE_PERCENT_MIN: u64 = 10;
 
 /// Where the local logs of a partition's replicas start.

@@ -17,7 +17,7 @@ const FORMAT: Format = Format { name: "ownership record", magic: b"SAKIAOWN", ve
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OwnershipRecord {
     pub owner: Owner,
-    /// Whether somebody will take the store unless the owner responds.
+    /// Whether a challenger will take the store unless the owner responds.
     pub is_challenged: bool,
 }
 

@@ -27,8 +27,8 @@ pub enum LabelError {
     )]
     IndexMismatch { ours: u8, theirs: String },
     #[error(
-        "bucket {ours} in this broker's remote.wal.storage.url has no label of this cluster; check whether \
-             the URL now points to a different bucket"
+        "bucket {ours} in this broker's remote.wal.storage.url has no label of this cluster, or belongs to another \
+             history of it; check whether the URL now points to a different bucket"
     )]
     Unlabeled { ours: u8 },
     #[error(transparent)]

@@ -98,15 +98,19 @@ pub(super) async fn unregister(
 /// Starts a new incarnation because a broker has seen entries that this metadata log does not contain (R13).
 ///
 /// The log was restored from an older copy or lost its tail. The lost entries are unknown, so no identifier that
-/// they may have assigned can be reused.
+/// they may have assigned can be reused. A broker that takes a store from a later history reports the highest index.
 async fn begin_incarnation(controller: &Controller, broker: BrokerId, seen: MetadataIndex) -> Result<(), ProposeError> {
     let image = controller.image();
-    error!(
-        %broker, %seen, index = %image.index,
-        "the metadata log ends before an entry that a broker has seen, so it is an older copy. Later \
-         topics and ISR changes are lost, but brokers keep all their partition directories. To recover \
-         them, stop the controller and all brokers, and restore the newest copy of the metadata log"
-    );
+    if seen.get() == i64::MAX {
+        info!(%broker, "beginning a new incarnation, because `sakia store claim` has passed a store to this history");
+    } else {
+        error!(
+            %broker, %seen, index = %image.index,
+            "the metadata log ends before an entry that a broker has seen, so it is an older copy. Later \
+             topics and ISR changes are lost, but brokers keep all their partition directories. To recover \
+             them, stop the controller and all brokers, and restore the newest copy of the metadata log"
+        );
+    }
     let command = BeginIncarnation { before: image.incarnation, incarnation: random_uuid() };
     match controller.propose(command).await {
         Ok(_) => Ok(()),

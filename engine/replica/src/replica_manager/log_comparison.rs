@@ -161,7 +161,7 @@ impl LogComparison {
             return None;
         }
         if partition.replica().is_known_intact.get() {
-            // Only the damage of another log has cost this one its eligibility.
+            // Only the corruption of another log has cost this one its eligibility.
             return Some(Doubt::Unsynced);
         }
         // A log that was closed cleanly stays eligible, unless a later process has used the broker's ID.
@@ -189,7 +189,7 @@ impl LogComparison {
                     if doubt == Doubt::Corrupt && self.wait_log.record(1, now().as_duration()).is_some() {
                         warn!(
                             topic, partition = %key.partition, %broker,
-                            "this log is damaged or an older copy, so the partition waits for the replica on another \
+                            "this log is corrupt or an older copy, so the partition waits for the replica on another \
                              broker. Start that broker. To accept the loss of its records, unregister it or set \
                              unclean.leader.election.enable=true on the topic"
                         );

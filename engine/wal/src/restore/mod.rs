@@ -103,7 +103,7 @@ pub enum RestoreOutcome {
     Restored,
     /// Nothing was written, as requested.
     DryRun,
-    /// Nothing was written, because the buckets are damaged and the operator has not accepted that. A dry run ends
+    /// Nothing was written, because objects are lost or corrupt and the operator has not accepted that. A dry run ends
     /// like this too.
     LossNotAccepted,
 }
@@ -111,7 +111,7 @@ pub enum RestoreOutcome {
 impl RestoreOptions {
     /// Returns the outcome if the restore must end without writing anything.
     fn reason_to_stop(&self, report: &RestoreReport) -> Option<RestoreOutcome> {
-        if !self.accepts_loss && report.has_damage() {
+        if !self.accepts_loss && report.has_lost_objects() {
             return Some(RestoreOutcome::LossNotAccepted);
         }
         self.is_dry_run.then_some(RestoreOutcome::DryRun)

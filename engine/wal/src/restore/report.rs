@@ -97,12 +97,12 @@ impl RestoreReport {
 
     /// Returns whether anything is lost that the buckets should have. That excludes the records of a topic with
     /// [`WalAck::Replica`] that were neither tiered nor backed up, which every restore loses.
-    pub fn has_damage(&self) -> bool {
-        let is_damaged = |partition: &PartitionReport| {
+    pub fn has_lost_objects(&self) -> bool {
+        let has_gap = |partition: &PartitionReport| {
             let is_tiered_gap = |lost: &OffsetRange| partition.log.start <= lost.start && lost.end <= partition.log.end;
             partition.lost.iter().any(|lost| partition.ack == WalAck::Object || is_tiered_gap(lost))
         };
-        self.partitions.iter().any(is_damaged) || !self.corrupt_objects.is_empty() || !self.unknown_topics.is_empty()
+        self.partitions.iter().any(has_gap) || !self.corrupt_objects.is_empty() || !self.unknown_topics.is_empty()
     }
 }
 

@@ -45,10 +45,10 @@ pub struct LatestRecord {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChallengeOutcome {
-    /// Nobody has responded, so the challenger may append to this record.
-    Unanswered(LatestRecord),
-    /// Somebody else has appended a record.
-    Answered,
+    /// The owner has not responded, so the challenger may append to this record.
+    Vacant(LatestRecord),
+    /// The owner or another challenger has appended a record.
+    Superseded,
 }
 
 impl OwnershipLog {
@@ -146,7 +146,7 @@ impl OwnershipLog {
             latest = self.append(Some(&latest), challenge).await?;
         }
         if latest.record != challenge {
-            return Ok(ChallengeOutcome::Answered);
+            return Ok(ChallengeOutcome::Superseded);
         }
         self.delete_superseded(&mut latest).await?;
         // The time in which the store is slow or fails does not count, because the owner may be waiting for it too.
@@ -155,7 +155,7 @@ impl OwnershipLog {
         while waited < CHALLENGE_TIMEOUT {
             sleep(RESPONSE_POLL_INTERVAL).await;
             match self.is_current(&latest).await {
-                Ok(false) => return Ok(ChallengeOutcome::Answered),
+                Ok(false) => return Ok(ChallengeOutcome::Superseded),
                 Ok(true) => {
                     waited += RESPONSE_POLL_INTERVAL;
                     reached_at = now();
@@ -164,7 +164,7 @@ impl OwnershipLog {
                 Err(_) => {}
             }
         }
-        Ok(ChallengeOutcome::Unanswered(latest))
+        Ok(ChallengeOutcome::Vacant(latest))
     }
 
     /// Returns the latest record once it is certain that no running cluster owns the store, or `None` if one does.
@@ -176,12 +176,12 @@ impl OwnershipLog {
             return Ok(Some(latest));
         }
         Ok(match self.challenge(latest).await? {
-            ChallengeOutcome::Unanswered(latest) => Some(latest),
-            ChallengeOutcome::Answered => None,
+            ChallengeOutcome::Vacant(latest) => Some(latest),
+            ChallengeOutcome::Superseded => None,
         })
     }
 
-    /// Passes a [vacant](Self::wait_until_vacant) store to `owner`. Returns `false` if somebody else has taken it first.
+    /// Passes a [vacant](Self::wait_until_vacant) store to `owner`. Returns `false` if another owner has taken it first.
     ///
     /// # Errors
     /// The store's error.
@@ -243,10 +243,10 @@ mod tests {
                 sleep(CHECK_INTERVAL).await;
                 owner.append(owner.read().await.unwrap().as_ref(), record(1)).await.unwrap();
             });
-            assert_eq!(log.challenge(owned).await, Ok(ChallengeOutcome::Answered));
+            assert_eq!(log.challenge(owned).await, Ok(ChallengeOutcome::Superseded));
             let started_at = now();
             let outcome = log.challenge(log.read().await.unwrap().unwrap()).await;
-            assert!(matches!(outcome, Ok(ChallengeOutcome::Unanswered(_))) && now() - started_at >= CHALLENGE_TIMEOUT);
+            assert!(matches!(outcome, Ok(ChallengeOutcome::Vacant(_))) && now() - started_at >= CHALLENGE_TIMEOUT);
         });
     }
 

@@ -117,7 +117,7 @@ impl StoreHandle {
         self.status().history == Ownership::Owned
     }
 
-    /// Returns whether the ownership was confirmed so recently that nobody else can have taken the store. If not, this
+    /// Returns whether the ownership was confirmed so recently that no other history can have taken the store. If not, this
     /// requests another check.
     pub(super) fn try_confirm_ownership(&self) -> bool {
         let mut state = self.lock();

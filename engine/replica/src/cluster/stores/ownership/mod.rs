@@ -182,11 +182,11 @@ impl OwnershipKeeper {
     async fn challenge(&mut self, latest: LatestRecord) -> Result<bool, StoreError> {
         info!(url = self.store.handle.url(), "waiting to see whether another copy of this cluster is using the store");
         match self.log.challenge(latest).await? {
-            ChallengeOutcome::Unanswered(latest) => {
+            ChallengeOutcome::Vacant(latest) => {
                 self.latest = Some(latest);
                 Ok(true)
             }
-            ChallengeOutcome::Answered => self.refresh().await.map(|()| false),
+            ChallengeOutcome::Superseded => self.refresh().await.map(|()| false),
         }
     }
 
