@@ -13,6 +13,7 @@ use std::time::Duration;
 use sakia_io::sync::join::{join, join_all};
 use sakia_io::{Instant, Stream, TaskPriority, now, sleep, sleep_until, timeout};
 use sakia_metadata::image::BrokerImage;
+use sakia_metadata::impairment::Impairments;
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
@@ -87,9 +88,10 @@ impl CutOffDetector {
             let stopped = stopped.map(|(peer, _)| peer.id).collect();
             let is_lost = |peer: &&Peer| peer.confirmed_at.get().is_none_or(|at| now() >= at + session_timeout);
             let lost: BTreeSet<BrokerId> = peers.iter().filter(is_lost).map(|peer| peer.id).collect();
-            let is_epoch_obsolete = self.context.registration.get().epoch_to_renew().is_some();
+            let has_lost_stream = self.context.registration.get().epoch_to_renew().is_some()
+                || self.lifecycle.impairments().intersects(Impairments::WAL_STREAM);
             let has_lost_half = 2 * lost.len() > peers.len();
-            self.publish(has_lost_half.then_some(CutOff { lost, stopped, is_epoch_obsolete }));
+            self.publish(has_lost_half.then_some(CutOff { lost, stopped, has_lost_stream }));
             sleep_until(started_at + PROBE_INTERVAL).await;
         }
         self.publish(None);

@@ -221,6 +221,10 @@ impl BrokerLifecycle {
         self.unfenced_at.get()
     }
 
+    pub(super) fn impairments(&self) -> Impairments {
+        self.impairments.get()
+    }
+
     /// Sets the impairments that heartbeats report, and sends one at once if they have changed.
     pub(super) fn report_impairments(&self, impairments: Impairments) {
         if self.impairments.replace(impairments) != impairments {

@@ -15,8 +15,8 @@ pub struct CutOff {
     pub(crate) lost: BTreeSet<BrokerId>,
     /// The lost brokers whose machines refuse connections. They are not running, so they have replaced no leader.
     pub(crate) stopped: BTreeSet<BrokerId>,
-    /// Whether the broker needs a new epoch, as it does once a successor has sealed its WAL stream (R13).
-    pub(crate) is_epoch_obsolete: bool,
+    /// Whether the broker cannot add to its WAL stream, because a successor has sealed it (R13) or the bucket is lost too.
+    pub(crate) has_lost_stream: bool,
 }
 
 impl CutOff {
@@ -28,7 +28,7 @@ impl CutOff {
     /// Returns the lost broker that presumably leads the partition, or `None` if the partition needs none of them.
     ///
     /// No ISR shrinks without a controller, so a leader that has lost an in-sync follower commits nothing. In object
-    /// mode it needs no followers, and continues until the bucket shows that it has been replaced.
+    /// mode it needs no followers, and continues for as long as the bucket takes its writes.
     pub fn presumed_leader(&self, partition: &PartitionImage) -> Option<BrokerId> {
         let leader = partition.leader?;
         if self.lost.contains(&leader) {
@@ -38,7 +38,7 @@ impl CutOff {
         let follower = partition.isr.iter().map(|member| member.broker).find(may_lead);
         match partition.wal_ack {
             WalAck::Replica => follower,
-            WalAck::Object => follower.or_else(|| self.lost_brokers().next()).filter(|_| self.is_epoch_obsolete),
+            WalAck::Object => follower.or_else(|| self.lost_brokers().next()).filter(|_| self.has_lost_stream),
         }
     }
 }

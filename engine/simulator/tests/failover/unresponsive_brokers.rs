@@ -87,6 +87,18 @@ fn unresponsive_leader_is_replaced_once_and_leads_again_after_it_has_recovered()
 }
 
 #[test]
+fn leader_in_object_mode_that_has_lost_the_cluster_and_the_bucket_sends_its_clients_elsewhere() {
+    let test = Fixture::start("object");
+    LastingFault::LostCluster.inject(&test.cluster, 0);
+    test.cluster.bucket.change_faults(|faults| {
+        faults.partitioned_clients.insert(test.cluster.brokers[0].machine.name());
+    });
+    test.cluster.world.run_for(FAILOVER_BOUND);
+    assert_ne!(checks::leader_according_to(&test.cluster, &test.cluster.hosts()[..1], &partitions()[0]), 0);
+    test.finish();
+}
+
+#[test]
 fn writes_resume_if_a_single_link_is_broken() {
     let test = Fixture::start("replica");
     test.cluster.world.network().partition(&test.cluster.brokers[0].machine, &test.cluster.brokers[1].machine);
