@@ -62,7 +62,7 @@ pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
 }
 
 /// Returns the offset at which `limits` let the log start, if they delete only records that are in tiered storage.
-pub(crate) fn start_after_retention(state: &TieredPartition, limits: RetentionLimits) -> Offset {
+fn start_after_retention(state: &TieredPartition, limits: RetentionLimits) -> Offset {
     let log = state.log();
     let extent =
         LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };

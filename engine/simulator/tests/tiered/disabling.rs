@@ -250,8 +250,8 @@ fn records_do_not_age_out_of_local_retention_while_their_download_waits() {
 }
 
 #[test]
-fn raising_local_retention_does_not_bring_back_what_it_has_deleted() {
-    let test = UnevenReplicas::new("70000");
+fn raising_local_retention_first_keeps_what_was_only_in_tiered_storage() {
+    let test = UnevenReplicas { start: 0, ..UnevenReplicas::new("70000") };
     test.fixture.alter("local.retention.bytes", "-2");
     test.disable();
     test.assert_nothing_else_is_deleted();
