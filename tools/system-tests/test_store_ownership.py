@@ -185,4 +185,6 @@ def test_store_delete_rejects_the_idle_tiered_storage_of_a_running_cluster(produ
     for directory in (cluster_id, f"{cluster_id}/{topic_id}"):
         with pytest.raises(CommandError, match="was running in the last two hours"):
             production.cli("store", "delete", production.tier_url, directory, "--yes")
+    with pytest.raises(CommandError, match="is not the prefix of any cluster"):
+        production.cli("store", "delete", f"{production.tier_url}/{cluster_id}", topic_id, "--yes")
     assert b"order" in production.read("orders", 0)

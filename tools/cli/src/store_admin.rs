@@ -152,29 +152,14 @@ fn delete(args: &DeleteArgs) -> Result<(), CliError> {
     };
     let summary = format!("{} objects ({} bytes) in {dir}", usage.objects, usage.bytes);
     let value = json!({ "directory": dir, "objects": usage.objects, "bytes": usage.bytes, "dry_run": dry_run });
+    let objection = if *force { None } else { objection_to_deleting(url, &dir, found.age(usage), output)? };
+    let objection = objection.map(|reason| format!("{reason}; --force deletes it anyway"));
     if *dry_run {
-        return print(output.format(), &value, || format!("would delete {summary}\n"));
+        let condition = objection.map_or_else(String::new, |objection| format!(", but {objection}"));
+        return print(output.format(), &value, || format!("would delete {summary}{condition}\n"));
     }
-    // A cluster that is only stopped needs its markers too, however old they are.
-    if dir.split('/').next() == Some(OWNERS_DIR) && !force {
-        return Err(CliError::failed(format!(
-            "a cluster cannot use the store without its markers in {dir}; --force deletes them anyway"
-        )));
-    }
-    if found.age(usage) < IN_USE_WITHIN && !force {
-        return Err(CliError::failed(format!(
-            "{dir} was written in the last two hours, so a running cluster may need it; --force deletes it anyway"
-        )));
-    }
-    // Tiered segments and the backups of compacted topics stay unchanged for as long as their topics are idle.
-    let cluster_id = dir.strip_prefix("backups/").unwrap_or(&dir).split('/').next().unwrap_or_default().to_owned();
-    let owners = format!("{OWNERS_DIR}/{cluster_id}/");
-    let progress = Progress::new(output.format(), "listing objects", Unit::Items, None);
-    let owners = with_store(url, async move |store, root| survey(&*store, &root, &owners, progress).await)?;
-    if owners.dirs.values().any(|usage| owners.age(usage) < IN_USE_WITHIN) && !force {
-        return Err(CliError::failed(format!(
-            "{dir} belongs to cluster {cluster_id}, which was running in the last two hours; --force deletes it anyway"
-        )));
+    if let Some(objection) = objection {
+        return Err(CliError::failed(objection));
     }
     confirm.confirm(&format!("Delete {summary}?"))?;
     let progress = Progress::new(output.format(), &format!("deleting {summary}"), Unit::None, None);
@@ -183,6 +168,28 @@ fn delete(args: &DeleteArgs) -> Result<(), CliError> {
     })?;
     drop(progress);
     print(output.format(), &value, || format!("deleted {summary}\n"))
+}
+
+/// Returns why a cluster may still need a directory that was last written `age` ago.
+fn objection_to_deleting(url: &str, dir: &str, age: Duration, output: &OutputArgs) -> Result<Option<String>, CliError> {
+    // A cluster that is only stopped needs its markers too, however old they are.
+    if dir.split('/').next() == Some(OWNERS_DIR) {
+        return Ok(Some(format!("a cluster cannot use the store without its markers in {dir}")));
+    }
+    if age < IN_USE_WITHIN {
+        return Ok(Some(format!("{dir} was written in the last two hours, so a running cluster may need it")));
+    }
+    let progress = Progress::new(output.format(), "listing objects", Unit::Items, None);
+    let within = format!("{OWNERS_DIR}/");
+    let owners = with_store(url, async move |store, root| survey(&*store, &root, &within, progress).await)?;
+    if owners.dirs.is_empty() {
+        return Ok(Some(format!("{url} is not the prefix of any cluster, so it does not show who uses {dir}")));
+    }
+    // Tiered segments and the backups of compacted topics stay unchanged for as long as their topics are idle.
+    let cluster_id = dir.strip_prefix("backups/").unwrap_or(dir).split('/').next().unwrap_or_default();
+    let mut own_dirs = owners.dirs.iter().filter(|(name, _)| owners.cluster_of(name) == Some(cluster_id));
+    let is_running = own_dirs.any(|(_, usage)| owners.age(usage) < IN_USE_WITHIN);
+    Ok(is_running.then(|| format!("{dir} belongs to cluster {cluster_id}, which was running in the last two hours")))
 }
 
 fn claim(url: &str, marker: &str, output: &OutputArgs) -> Result<(), CliError> {
@@ -201,7 +208,8 @@ fn claim(url: &str, marker: &str, output: &OutputArgs) -> Result<(), CliError> {
         return Err(CliError::invalid(format!("{marker:?} is not an ownership marker; copy it from a broker's log")));
     };
     let value = json!({ "url": url, "cluster": cluster_id });
-    print(output.format(), &value, || format!("{url} now belongs to cluster {cluster_id}\n"))
+    let next = if parse_marker_name(marker).is_some() { "" } else { "; restart its brokers when they exit" };
+    print(output.format(), &value, || format!("{url} now belongs to cluster {cluster_id}{next}\n"))
 }
 
 /// Passes a store from one history of a cluster to the one that contains `point`.
