@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_io::{TaskPriority, spawn};
 use sakia_metadata::Image;
-use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, MetadataIndex, Offset, TopicId, TopicIdPartition, Uuid};
 use sakia_remote::ObjectKey;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::limits::HEAD_BYTES;
@@ -59,7 +59,7 @@ pub(super) struct PartitionWal {
 #[derive(Default)]
 pub(super) struct WalContents {
     pub(super) partitions: BTreeMap<TopicIdPartition, PartitionWal>,
-    /// The topics that have records but are not in the image, or that have more partitions than in the image.
+    /// The topics that have records, and were created or given more partitions after the image.
     pub(super) unknown_topics: BTreeSet<TopicId>,
     /// The objects of sequenced streams whose heads are corrupt.
     pub(super) corrupt: Vec<(StreamAddress, ObjectKey)>,
@@ -76,6 +76,12 @@ struct ListedStream {
     entries: Vec<StreamEntry>,
     /// The checkpoints in ascending order, each with the number of objects that it covers.
     checkpoints: Vec<(u64, ListedObject)>,
+}
+
+struct Head {
+    slices: Vec<SliceHeader>,
+    /// The index that the writer's metadata had reached.
+    metadata_index: MetadataIndex,
 }
 
 /// Scans the streams of one incarnation in one bucket.
@@ -176,14 +182,14 @@ impl Scanner<'_> {
 
         let mut readable = BTreeSet::new();
         for chunk in entries.chunks(CONCURRENT_HEAD_READS) {
-            for (number, slices) in self.read_heads(id, SEQUENCED_BASE, chunk).await? {
-                let Some(slices) = slices else {
+            for (number, head) in self.read_heads(id, SEQUENCED_BASE, chunk).await? {
+                let Some(Head { slices, metadata_index }) = head else {
                     self.contents.corrupt.push((stream, self.space.wal_object(id, SEQUENCED_BASE + number)));
                     continue;
                 };
                 readable.insert(number);
                 for slice in &slices {
-                    if let Some(partition) = self.partition_of(slice) {
+                    if let Some(partition) = self.partition_of(slice, metadata_index) {
                         partition.add_sequenced(stream, number, slice, collected_below > 0);
                     }
                 }
@@ -206,10 +212,11 @@ impl Scanner<'_> {
     async fn scan_plain(&mut self, id: StreamId, listed: ListedStream) -> Result<(), RestoreError> {
         let stream = self.address(id);
         for chunk in listed.entries.chunks(CONCURRENT_HEAD_READS) {
-            for (number, slices) in self.read_heads(id, 0, chunk).await? {
-                for (index, slice) in (0..).zip(&slices.unwrap_or_default()) {
+            for (number, head) in self.read_heads(id, 0, chunk).await? {
+                let Some(Head { slices, metadata_index }) = head else { continue };
+                for (index, slice) in (0..).zip(&slices) {
                     let has_capacity = self.contents.plain_slices < PLAIN_SLICES_MAX;
-                    if let Some(partition) = self.partition_of(slice)
+                    if let Some(partition) = self.partition_of(slice, metadata_index)
                         && has_capacity
                     {
                         partition.add_plain(stream, slice.leader_epoch, SliceLocation::new(number, index, slice));
@@ -226,9 +233,12 @@ impl Scanner<'_> {
     }
 
     /// Records that a slice exists, and returns the summary of its partition if the image has that partition.
-    fn partition_of(&mut self, slice: &SliceHeader) -> Option<&mut PartitionWal> {
+    fn partition_of(&mut self, slice: &SliceHeader, written_at: MetadataIndex) -> Option<&mut PartitionWal> {
         if self.image.partition(&slice.key).is_none() {
-            self.contents.unknown_topics.insert(slice.key.topic_id);
+            // An image that is later than the slice shows that the topic was deleted or given up (R22).
+            if self.incarnation == self.image.incarnation && written_at > self.image.index {
+                self.contents.unknown_topics.insert(slice.key.topic_id);
+            }
             return None;
         }
         let partition = self.contents.partitions.entry(slice.key).or_default();
@@ -236,13 +246,13 @@ impl Scanner<'_> {
         Some(partition)
     }
 
-    /// Returns the number and the slices of each object, or `None` instead of the slices if its head is corrupt.
+    /// Returns the number and the head of each object, or `None` instead of a head that is corrupt.
     async fn read_heads(
         &self,
         id: StreamId,
         first_sequence: u64,
         entries: &[StreamEntry],
-    ) -> Result<Vec<(u64, Option<Vec<SliceHeader>>)>, RestoreError> {
+    ) -> Result<Vec<(u64, Option<Head>)>, RestoreError> {
         let start_read = |entry: &StreamEntry| {
             let key = self.space.wal_object(id, first_sequence + entry.number);
             (entry.number, spawn(TaskPriority::Background, read_slices(self.bucket.clone(), key, entry.length)))
@@ -265,20 +275,18 @@ impl Scanner<'_> {
     }
 }
 
-/// Returns the slices of an object, or `None` if its head is corrupt.
-async fn read_slices(
-    bucket: BucketLocation,
-    key: ObjectKey,
-    length: u64,
-) -> Result<Option<Vec<SliceHeader>>, RestoreError> {
+/// Returns the head of an object, or `None` if that is corrupt.
+async fn read_slices(bucket: BucketLocation, key: ObjectKey, length: u64) -> Result<Option<Head>, RestoreError> {
     let mut head_length = HEAD_BYTES.min(length);
     let mut corruption = CorruptionCheck::default();
     loop {
         let bytes = download(&*bucket.store, &key, head_length).await?;
         let needed = match read_head(&bytes) {
-            // A fill object holds copies of older records, out of order (R30).
-            Ok(head) if head.prelude().is_fill => return Ok(Some(Vec::new())),
-            Ok(head) => return Ok(Some(head.slices().collect())),
+            Ok(head) => {
+                // A fill object holds copies of older records, out of order (R30).
+                let slices = if head.prelude().is_fill { Vec::new() } else { head.slices().collect() };
+                return Ok(Some(Head { slices, metadata_index: head.metadata_index() }));
+            }
             Err(ObjectError::Truncated { needed, .. }) => u64::try_from(needed).ok(),
             Err(_) => None,
         };

@@ -142,8 +142,8 @@ pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
     print(args.output.format(), &to_json(outcome, &report), || to_text(outcome, &report))?;
     if outcome == RestoreOutcome::LossNotAccepted {
         return Err(CliError::failed(
-            "the buckets lack records that they should have. Bring back any missing or corrupt objects; --accept-loss \
-             restores the cluster without them",
+            "the buckets lack records that they should have, or have topics that the backup does not. Bring back any \
+             missing or corrupt objects; --accept-loss restores the cluster without them",
         ));
     }
     Ok(())
