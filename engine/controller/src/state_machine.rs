@@ -43,6 +43,8 @@ use crate::{snapshot, watch};
 struct AppliedState {
     image: Arc<Image>,
     timelines: Timelines,
+    /// The index of the first of the blank entries at the end of the log. Each new Raft leader appends one.
+    blank_since: Option<MetadataIndex>,
     applied: Option<LogId>,
     membership: Membership,
     recent: RecentEvents,
@@ -103,6 +105,7 @@ impl StateMachine {
         let machine = AppliedState {
             image: Arc::new(image),
             timelines,
+            blank_since: None,
             applied,
             membership,
             recent,
@@ -167,6 +170,7 @@ impl AppliedState {
     /// Applies an entry. Also returns whether it has completed the migration of an early log.
     fn apply_entry(&mut self, index: MetadataIndex, entry: Entry) -> io::Result<(Outcome, bool)> {
         let mut is_migrated = false;
+        let is_blank = matches!(entry.payload, EntryPayload::Blank);
         let result = match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
@@ -187,6 +191,7 @@ impl AppliedState {
                 Some(result)
             }
         };
+        self.blank_since = if is_blank { self.blank_since.or(Some(index)) } else { None };
         let mut events = if let Some(Ok(decision)) = &result { decision.events.clone() } else { Vec::new() };
         events.extend(self.update_voters(index));
         if is_migrated {
@@ -236,7 +241,9 @@ impl AppliedState {
                 if let Command::ActivateController(command) = &proposal.command {
                     // Every activation proposes a random incarnation, although only the first one adopts it.
                     let controller_epoch = image.controller_epoch;
-                    self.timelines.push(Timeline { id: command.incarnation, controller_epoch, start: index });
+                    // Another history may have commands where this one has the blank entries.
+                    let start = self.blank_since.unwrap_or(index);
+                    self.timelines.push(Timeline { id: command.incarnation, controller_epoch, start });
                 }
             }
             Err(error) => tracing::debug!(%index, %error, "command rejected"),
@@ -342,6 +349,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
             machine.early = EarlyReplay::from_snapshot(&image, &encoded_image);
             machine.image = Arc::new(image);
             machine.timelines = timelines;
+            machine.blank_since = None;
             machine.applied = meta.last_log_id;
             machine.membership = meta.last_membership.clone();
         }

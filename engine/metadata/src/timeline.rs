@@ -14,7 +14,7 @@ const TIMELINES_MAX: usize = 1024;
 pub struct Timeline {
     pub id: Uuid,
     pub controller_epoch: ControllerEpoch,
-    /// The index of the activation.
+    /// The index of the activation, or of the first blank entry that elections have appended before it.
     pub start: MetadataIndex,
 }
 

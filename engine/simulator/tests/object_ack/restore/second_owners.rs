@@ -98,6 +98,8 @@ fn run(mut original: Fixture, second: SecondOwner, interlude: Interlude, is_stop
                 write(&mut original, 70);
                 original.cluster.start_missing();
             }
+            // With a slow name service, the last broker needs several seconds to start.
+            checks::wait_full_isr(&original.cluster, &[partition(TOPIC)]);
         }
     }
     original.cluster.world.run_for(2 * SECOND);
@@ -277,6 +279,33 @@ pub fn restore_beside_the_running_cluster_is_rejected() {
 #[test]
 pub fn records_that_are_acknowledged_after_a_rollback_are_restored() {
     check_all_cases(SecondOwner::Rollback);
+}
+
+/// The elections of the rolled-back controllers put blank entries where the original has its last commands.
+#[test]
+fn rollback_by_a_single_metadata_entry_is_detected() {
+    for controllers in [1, 3] {
+        let mut original = Fixture::new(6, ClusterSpec { controllers, ..ClusterSpec::default() });
+        original.cluster.create_topic(TOPIC, 1, 2, &[OBJECT_ACK]);
+        original.cluster.world.run_for(3 * SECOND);
+        let mut rolled_back = Fixture::with(original.cluster.twin());
+        copy_volumes(&mut original.cluster, &rolled_back.cluster, false);
+        original.cluster.alter_topic(TOPIC, "retention.ms", "-1");
+        original.cluster.world.run_for(2 * SECOND);
+        assert!(take_over_stores(&mut rolled_back.cluster), "{controllers} controllers");
+    }
+}
+
+#[test]
+fn topic_that_was_deleted_before_the_backup_is_no_loss() {
+    let mut test = Fixture::new(7, ClusterSpec::default());
+    test.cluster.create_topic(TOPIC, 1, 2, &[OBJECT_ACK]);
+    write(&mut test, 20);
+    test.cluster.delete_topic(TOPIC);
+    test.cluster.world.run_for(5 * SECOND);
+    assert_ne!(test.keys("/gapless/"), []);
+    test.lose_everything();
+    assert!(test.restore_and_start().is_lossless());
 }
 
 #[test]

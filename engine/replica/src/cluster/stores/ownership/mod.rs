@@ -32,8 +32,7 @@ use crate::cluster::context::{ClusterContext, METADATA_POLL_INTERVAL};
 use crate::cluster::lifecycle::BrokerLifecycle;
 use crate::cluster::producer_ids::allocate_block;
 
-/// The watcher records a burst of metadata changes at once, and further ones at this interval.
-const CHANGE_INTERVAL: Duration = Duration::from_secs(30);
+/// The watcher records this many metadata changes at once, and further ones at the [`CHECK_INTERVAL`].
 const CHANGE_BURST: u32 = 20;
 
 /// The interval at which the keeper looks for work while it owns the store. A deletion may wait this long for a check.
@@ -72,7 +71,7 @@ impl OwnershipKeeper {
             log,
             latest: None,
             checked_at: now(),
-            change_limiter: RateLimiter::with_interval(CHANGE_INTERVAL, CHANGE_BURST),
+            change_limiter: RateLimiter::with_interval(CHECK_INTERVAL, CHANGE_BURST),
             renewal: RenewalTimer::new(RENEWAL_INTERVAL),
         };
         loop {
