@@ -69,7 +69,10 @@ pub(crate) enum PeerRejection {
     OriginMismatch(#[from] OriginMismatch),
     #[error("controller {0} runs a release that does not support sakia.version={1}; upgrade it")]
     UnsupportedLevel(i32, i16),
-    #[error("controller {0} has lost its metadata log directory; it must be removed from the quorum and added again")]
+    #[error(
+        "controller {0} has lost its metadata log directory; unless its volume is only unmounted, it must be removed \
+         from the quorum and added again"
+    )]
     StorageMismatch(i32),
     #[error("failed to write to the controller's metadata log directory: {0}")]
     Disk(#[from] io::Error),

@@ -154,7 +154,8 @@ pub const NO_SPACE: Check = Check {
     severity: Degraded,
     message: "Log directories are full and reject writes",
     fix: "Brokers evict only records that are in tiered storage. Set remote.storage.enable=true on large topics, and \
-          check `sakia tier status`. Or add a broker to the zone and run `sakia cluster rebalance`, or add disk space.",
+          check `sakia tier status`. An open transaction holds records back until it ends; see `sakia transaction \
+          list`. Or add a broker to the zone and run `sakia cluster rebalance`, or add disk space.",
 };
 pub const LOW_SPACE: Check =
     Check { id: "low_disk_space", severity: Healthy, message: "Log directories are almost full", fix: NO_SPACE.fix };
