@@ -34,14 +34,18 @@ struct Peer {
     client: PeerClient,
     /// When the peer last listed this broker as live, or `None` if it has since omitted it.
     confirmed_at: Cell<Option<Instant>>,
+    /// Whether the peer's machine has refused a connection since the peer last responded. A broker that restarts
+    /// without a controller accepts connections, but serves nothing.
+    is_stopped: Cell<bool>,
 }
 
 impl Peer {
-    /// Returns whether the peer's machine is reachable, but nothing listens on its port.
-    async fn is_stopped(&self) -> bool {
+    async fn check_if_stopped(&self) {
         let PeerAddress { host, port, .. } = self.client.address();
         let connected = timeout(PROBE_INTERVAL, Stream::connect(host, *port)).await;
-        matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+        if matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {
+            self.is_stopped.set(true);
+        }
     }
 }
 
@@ -83,13 +87,14 @@ impl CutOffDetector {
         while self.lifecycle.is_heartbeat_failing() && self.lifecycle.unfenced_at() == Some(unfenced_at) {
             let started_at = now();
             let probes = join_all(peers.iter().map(|peer| self.probe(peer)));
-            let (_, are_stopped) = join(probes, join_all(peers.iter().map(Peer::is_stopped))).await;
-            let stopped = peers.iter().zip(are_stopped).filter(|(_, is_stopped)| *is_stopped);
-            let stopped = stopped.map(|(peer, _)| peer.id).collect();
+            join(probes, join_all(peers.iter().map(Peer::check_if_stopped))).await;
             let is_lost = |peer: &&Peer| peer.confirmed_at.get().is_none_or(|at| now() >= at + session_timeout);
             let lost: BTreeSet<BrokerId> = peers.iter().filter(is_lost).map(|peer| peer.id).collect();
-            let has_lost_stream = self.context.registration.get().epoch_to_renew().is_some()
-                || self.lifecycle.impairments().intersects(Impairments::WAL_STREAM);
+            let is_replaced = self.context.registration.get().epoch_to_renew().is_some();
+            let has_lost_stream = is_replaced || self.lifecycle.impairments().intersects(Impairments::WAL_STREAM);
+            // A successor that has sealed the stream is running, so a firewall refuses the connections.
+            let stopped = peers.iter().filter(|peer| peer.is_stopped.get() && !is_replaced);
+            let stopped = stopped.map(|peer| peer.id).collect();
             let has_lost_half = 2 * lost.len() > peers.len();
             self.publish(has_lost_half.then_some(CutOff { lost, stopped, has_lost_stream }));
             sleep_until(started_at + PROBE_INTERVAL).await;
@@ -109,7 +114,7 @@ impl CutOffDetector {
                 max_response_bytes: PEER_RESPONSE_BYTES_MAX,
             };
             let client = self.context.security.inter_broker().client(address, TaskPriority::Foreground);
-            Some(Peer { id: *id, client, confirmed_at: Cell::new(Some(unfenced_at)) })
+            Some(Peer { id: *id, client, confirmed_at: Cell::new(Some(unfenced_at)), is_stopped: Cell::new(false) })
         };
         let image = self.context.image.borrow();
         let others = image.brokers.iter().filter(|(id, _)| **id != node_id);
@@ -120,6 +125,7 @@ impl CutOffDetector {
         if let Ok(response) = peer.client.call(&DescribeClusterRequest::default(), 0, PROBE_INTERVAL).await {
             let is_listed = response.brokers.iter().any(|broker| broker.broker_id == self.context.broker_id().get());
             peer.confirmed_at.set(is_listed.then(now));
+            peer.is_stopped.set(false);
         }
     }
 
@@ -127,8 +133,8 @@ impl CutOffDetector {
         match (self.latest.borrow().is_some(), &cut_off) {
             (false, Some(CutOff { lost, .. })) => error!(
                 lost_brokers = ?Vec::from_iter(lost.iter().map(|broker| broker.get())),
-                "this broker has lost the controllers and other brokers, and sends its clients to those brokers. If \
-                 they are running, check the network"
+                "this broker has lost the controllers and other brokers, and sends its clients to those that may be \
+                 running. If they are, check the network"
             ),
             (true, None) => info!("this broker is no longer cut off from the cluster"),
             _ => {}

@@ -13,7 +13,7 @@ use sakia_protocol::ids::BrokerId;
 pub struct CutOff {
     /// The brokers that do not respond, or for which this one is fenced.
     pub(crate) lost: BTreeSet<BrokerId>,
-    /// The lost brokers whose machines refuse connections. They are not running, so they have replaced no leader.
+    /// The lost brokers whose machines refuse connections. They are presumed to have replaced no leader.
     pub(crate) stopped: BTreeSet<BrokerId>,
     /// Whether the broker cannot add to its WAL stream, because a successor has sealed it (R13) or the bucket is lost too.
     pub(crate) has_lost_stream: bool,

@@ -489,6 +489,9 @@ fn leader_keeps_serving_after_all_other_processes_have_ended() {
     cluster.crash_broker(0, Crash::Kill);
     cluster.crash_broker(2, Crash::Kill);
     cluster.world.run_for(5 * SECOND);
+    // Without a controller, this broker accepts connections but serves nothing.
+    cluster.start_broker(0);
+    cluster.world.run_for(5 * SECOND);
     cluster.with_client("app", async |_| {
         let kafka = KafkaClient::new("app,az=az2", &["az2".to_owned()]);
         assert_eq!(leaders(&kafka).await, [Some(2)]);
