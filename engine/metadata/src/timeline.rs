@@ -1,8 +1,9 @@
 //! Tells apart two histories of one metadata log, such as a cluster and a copy of its volumes.
 //!
-//! A copy can continue a log only by activating a controller, and each activation has a random ID. The entries from one
-//! activation to the next form a *timeline*, so a timeline ID and an index identify an entry together with all entries
-//! before it. Controllers derive the timelines from the log and keep them beside the image.
+//! A copy can continue a log only by activating a controller, and each activation has a random ID. The entries from the
+//! election before one activation to the next election form a *timeline*, so a timeline ID and an index identify an
+//! entry together with all entries before it. Controllers derive the timelines from the log and keep them beside the
+//! image.
 
 use sakia_protocol::binary::binary_struct;
 use sakia_protocol::ids::{ControllerEpoch, MetadataIndex, Uuid};

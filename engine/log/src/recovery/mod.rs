@@ -8,8 +8,9 @@
 //! validated. The log ends at the first torn or invalid batch, and later segments are deleted. Corrupt state files are
 //! logged and rebuilt from the log.
 //!
-//! A clean shutdown, or a process crash without a reboot, can lose at most the write in flight. If more is missing and
-//! the controller assumes that the replica is intact, recovery changes nothing and returns `LogError::DataLoss`.
+//! A clean shutdown, or a process crash without a reboot, can lose at most the write in flight. If more is missing, or
+//! a complete batch is invalid, and the controller assumes that the replica is intact, recovery changes nothing and
+//! returns `LogError::DataLoss`.
 //!
 //! The recovered log is a prefix of what was written, in whole batches with increasing offsets and epochs.
 
@@ -761,6 +762,10 @@ impl Recovery<'_> {
 /// Returns whether an interrupted write explains why the `len` bytes after the valid batches of a segment are invalid.
 /// Such a write leaves whole sectors unwritten, which are zero or beyond the end of the file.
 async fn may_be_torn(segment: &ScannedSegment, len: usize) -> io::Result<bool> {
+    // The padding of a write's last block can have a part of a batch that was appended during the write.
+    if segment.file_len <= segment.end.block().in_file() + BLOCK_BYTES {
+        return Ok(true);
+    }
     let start = segment.end.in_file();
     let in_first_sector = SECTOR_BYTES - segment.end.since(segment.end.block()) % SECTOR_BYTES;
     let sectors_len = in_first_sector + len.saturating_sub(in_first_sector).next_multiple_of(SECTOR_BYTES);

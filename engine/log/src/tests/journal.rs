@@ -407,6 +407,21 @@ fn corrupt_record(index: usize, byte: usize) -> TestMachine {
 }
 
 #[test]
+fn journal_is_purged_after_an_offline_log_was_deleted() {
+    let site = TestMachine::new(14);
+    site.run(async {
+        let mut logs = open_logs(2, LogConfig::default(), &resources(MEMORY), closed()).await;
+        append_to_all(&logs, 20_000, 0).await;
+        let offline = logs.remove(0);
+        offline.take_offline();
+        offline.discard().await;
+        drop(offline);
+        sakia_io::sleep(JOURNAL_PURGE_INTERVAL + Duration::from_secs(5)).await;
+    });
+    assert!(journal_files(&site).iter().all(|path| site.machine.disk().content(path).unwrap().len() < 20_000));
+}
+
+#[test]
 fn replay_stops_at_a_torn_final_record() {
     let site = TestMachine::new(12);
     let (path, record_len) = commit_five(&site);
