@@ -764,10 +764,26 @@ impl Log {
     /// Removes producers that have been idle for longer than `expiration` and have not appended since the previous
     /// check. Kafka runs this check every ten minutes.
     pub async fn expire_producers(&self, now_ms: i64, expiration: Duration) {
-        let Parts { producers, store, .. } = &*self.0;
         let end = self.log_end_offset();
+        let recent = self.0.producers.borrow().last_expiration_offset;
+        if self.expire_producers_below(recent, now_ms, expiration).await {
+            self.0.producers.borrow_mut().last_expiration_offset = end;
+        }
+    }
+
+    /// Like [`Self::expire_producers`] for the batches below `copied_end`, which this replica has appended recently
+    /// although they may have been produced long ago.
+    pub async fn expire_copied_producers(&self, copied_end: Offset, now_ms: i64, expiration: Duration) {
+        let recent = copied_end.min(self.log_end_offset());
+        if recent > self.0.producers.borrow().last_expiration_offset {
+            self.expire_producers_below(recent, now_ms, expiration).await;
+        }
+    }
+
+    /// Removes the idle producers whose last batch is below `recent`. Returns `false` if a truncation has intervened.
+    async fn expire_producers_below(&self, recent: Offset, now_ms: i64, expiration: Duration) -> bool {
+        let Parts { producers, store, .. } = &*self.0;
         let truncations = store.segments().truncations;
-        let recent = producers.borrow().last_expiration_offset;
         let check = Expiration { recent, cutoff_ms: now_ms.saturating_sub(millis(expiration)) };
         let mut has_expired = false;
         let mut next = Some(ProducerId::ZERO);
@@ -778,10 +794,9 @@ impl Log {
             self.0.producer_share.resize(self.with_producers(ProducerState::bytes));
             maybe_yield().await;
             if store.segments().truncations != truncations {
-                return;
+                return false;
             }
         }
-        producers.borrow_mut().last_expiration_offset = end;
         if has_expired
             && let Ok(_maintenance) = store.lock_for_maintenance().await
             && store.segments().truncations == truncations
@@ -790,12 +805,7 @@ impl Log {
             // A full disk leaves the previous check in place, and any other failure is reported to the listener.
             let _ = store.offline_on_error(check.write(self.dir()).await);
         }
-    }
-
-    /// Like [`Self::expire_producers`], after a replica has copied batches that may have been produced long ago.
-    pub async fn expire_copied_producers(&self, now_ms: i64, expiration: Duration) {
-        self.0.producers.borrow_mut().last_expiration_offset = self.log_end_offset();
-        self.expire_producers(now_ms, expiration).await;
+        store.segments().truncations == truncations
     }
 
     /// Rebuilds the producer state at offset `end`, without the producers that have expired.

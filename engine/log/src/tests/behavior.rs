@@ -80,6 +80,22 @@ fn active_producer_with_old_timestamps_does_not_expire() {
 }
 
 #[test]
+fn expiring_copied_producers_spares_those_that_have_appended_since() {
+    TestMachine::new(1).run(async {
+        let log = open(LogConfig::default(), closed()).await;
+        for id in 1..=3 {
+            append(&log, &produced(id, 0, 0, 1)).await;
+        }
+        for _ in 0..2 {
+            log.expire_copied_producers(offset(2), i64::MAX, Duration::ZERO).await;
+            assert_eq!(log.producer_ids(), 1);
+        }
+        log.expire_producers(i64::MAX, Duration::ZERO).await;
+        assert_eq!(log.producer_ids(), 1, "the producer has appended since the previous regular check");
+    });
+}
+
+#[test]
 fn expired_producers_return_neither_after_a_crash_nor_after_a_truncation() {
     let site = TestMachine::new(47);
     let expire = async |log: &Log| log.expire_producers(wall_clock_ms(), Duration::from_hours(24)).await;

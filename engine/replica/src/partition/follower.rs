@@ -43,6 +43,8 @@ pub(super) struct Follower {
     status: ReplicaStatus,
     /// Whether a fetch has failed since the leader last reported its offsets. `status` may then be out of date.
     is_cut_off: bool,
+    /// Whether the replica was outside the ISR when the leader last reported its high watermark.
+    is_catching_up: bool,
     /// Whether fetching has stopped because the broker has no memory for the state of further producers.
     is_paused: bool,
 }
@@ -122,6 +124,7 @@ impl Follower {
             read_replica: None,
             status: ReplicaStatus::default(),
             is_cut_off: false,
+            is_catching_up: false,
             is_paused: false,
         }
     }
@@ -213,6 +216,10 @@ impl Follower {
         let truncation = match result.data {
             FetchedData::Watermarks { high_watermark, log_start_offset } => {
                 self.is_cut_off = false;
+                if !self.status.is_in_isr && !self.is_catching_up {
+                    replica.catch_up_end.set(Some(high_watermark));
+                }
+                self.is_catching_up = !self.status.is_in_isr;
                 self.on_leader_offsets(replica, high_watermark, log_start_offset);
                 return Some(FollowerAction::FollowLogStart);
             }
@@ -467,9 +474,6 @@ impl Follower {
 
     /// Counts records in the reassignment metrics and against the follower throttle.
     fn record_copied(&self, replica: &LocalReplica, bytes: usize, source: Source) {
-        if !self.status.is_in_isr {
-            replica.has_copied_producers.set(true);
-        }
         if self.status.is_new {
             let metrics = &replica.metrics.reassignment;
             let counter = if matches!(source, Source::Leader) { &metrics.bytes_in } else { &metrics.wal_bytes_in };

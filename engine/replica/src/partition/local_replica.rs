@@ -50,8 +50,8 @@ pub struct LocalReplica {
     pub(crate) has_stale_checkpoint: Cell<bool>,
     /// Whether the log was opened while the controller relied on it, which fails if it has lost records (R3).
     pub(crate) is_known_intact: Cell<bool>,
-    /// Whether the log has grown outside the ISR since the producers that this revives were last removed.
-    pub(crate) has_copied_producers: Cell<bool>,
+    /// The leader's high watermark when this replica last began to catch up. The producers below it may have expired.
+    pub(crate) catch_up_end: Cell<Option<Offset>>,
     /// The offset from which the bucket has lost records of this log, and the leader epoch whose recovery found that.
     pub(super) lost_wal_records: Cell<Option<(LeaderEpoch, Offset)>>,
     /// The end of the closed segments that this broker would like to evict.
@@ -98,7 +98,7 @@ impl LocalReplica {
             checkpointed_log_start: Cell::new(None),
             has_stale_checkpoint: Cell::new(false),
             is_known_intact: Cell::new(false),
-            has_copied_producers: Cell::new(false),
+            catch_up_end: Cell::new(None),
             lost_wal_records: Cell::new(None),
             eviction_target: Cell::new(Offset::ZERO),
             work: Cell::new(0),

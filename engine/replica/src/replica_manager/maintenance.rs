@@ -115,9 +115,11 @@ impl Maintenance {
     /// active ones.
     async fn expire_copied_producers(&self) {
         for partition in self.partitions.keys().iter().filter_map(|key| self.partitions.get(key)) {
-            if partition.replica().has_copied_producers.take() {
-                partition.log().expire_copied_producers(wall_clock_ms(), self.producer_id_expiration()).await;
+            let Some(end) = partition.replica().catch_up_end.get() else { continue };
+            if partition.log().log_end_offset() >= end {
+                partition.replica().catch_up_end.set(None);
             }
+            partition.log().expire_copied_producers(end, wall_clock_ms(), self.producer_id_expiration()).await;
         }
     }
 
