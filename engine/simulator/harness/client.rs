@@ -642,6 +642,18 @@ impl KafkaClient {
         isolation: IsolationLevel,
     ) -> Result<i64, ClientError> {
         let (_, view) = self.partition(topic, partition).await?;
+        self.offset_at(view.leader.ok_or(ClientError::NoLeader)?, topic, partition, timestamp, isolation).await
+    }
+
+    /// Like [`Self::offset_with_isolation`], from a broker that Metadata may not name as the leader.
+    pub async fn offset_at(
+        &self,
+        broker: i32,
+        topic: &str,
+        partition: usize,
+        timestamp: i64,
+        isolation: IsolationLevel,
+    ) -> Result<i64, ClientError> {
         let entry = ListOffsetsPartition {
             partition_index: i32::try_from(partition).expect("value fits the target type"),
             current_leader_epoch: -1,
@@ -650,8 +662,7 @@ impl KafkaClient {
         let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions: vec![entry] }];
         let request =
             ListOffsetsRequest { replica_id: -1, isolation_level: isolation as i8, topics, ..Default::default() };
-        let leader = self.peer(view.leader.ok_or(ClientError::NoLeader)?)?;
-        let response = leader.call(&request, 11, REQUEST_TIMEOUT).await?;
+        let response = self.peer(broker)?.call(&request, 11, REQUEST_TIMEOUT).await?;
         let entry = &response.topics[0].partitions[0];
         check_error_code(entry.error_code)?;
         Ok(entry.offset)

@@ -16,7 +16,7 @@ use sakia_remote::wal::gc::elect_collector;
 use crate::checkers::checks;
 use crate::checkers::history::{Acks, History, TopicPartition};
 use crate::checkers::wal_checker;
-use crate::harness::client::{KafkaClient, ProduceParams};
+use crate::harness::client::{IsolationLevel, KafkaClient, ProduceParams};
 use crate::harness::cluster::{Cluster, ClusterSpec, key_space};
 use crate::harness::{HOUR, MINUTE, SECOND};
 use crate::tests::object_ack::durability::count_objects;
@@ -210,12 +210,12 @@ fn isolated_leader_acknowledges_nothing_after_its_seals_were_deleted() {
     let write = || {
         let kafka = KafkaClient::new("late", &[leader.machine.name()]);
         let writing = async move {
-            let (id, view) = kafka.partition("orders", 0).await.expect("the broker should serve its last metadata");
-            assert_eq!(view.leader, Some(leader_id));
+            let (id, _) = kafka.partition("orders", 0).await.expect("the broker should serve its last metadata");
             let records = producer::encode(BatchBuilder::new(Compression::None), &["late".into()]);
             let batch = ProduceParams { topic: "orders", id, partition: 0, acks: -1, records: &records };
             let code = kafka.produce(leader_id, batch).await.expect("the broker should respond").error_code;
-            (ErrorCode::from_wire(code), kafka.offset("orders", 0, LATEST).await.expect("the broker should respond"))
+            let high_watermark = kafka.offset_at(leader_id, "orders", 0, LATEST, IsolationLevel::ReadUncommitted).await;
+            (ErrorCode::from_wire(code), high_watermark.expect("the broker should respond"))
         };
         cluster.run_client(MINUTE, writing).expect("the write timed out")
     };
