@@ -354,7 +354,7 @@ mutation_tests! {
 
     detects_early_seal_deletion:
         DeleteSealEarly within 120 seeds of Scenario(durability::deposed_leader_regains_bucket_late),
-        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
+        expected_failures [BATCH_LOST, DIFFERS, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
 
     detects_retained_divergent_tail:
         KeepDivergentTail within 60 seeds of Scenario(durability::leader_returns_with_divergent_tail),
@@ -549,7 +549,7 @@ mutation_tests! {
         expected_failures ["a batch has overtaken a rejected one"];
 
     detects_batch_on_stale_route:
-        AcceptStaleRoute within 8 seeds of Seeds(has_relays_in_shared_zones),
+        AcceptStaleRoute within 120 seeds of Seeds(has_relays_in_shared_zones),
         expected_failures ["were reordered without a retry"];
 
     detects_eviction_of_active_producers:

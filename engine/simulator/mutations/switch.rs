@@ -100,7 +100,8 @@ pub enum Mutation {
     IgnoreModificationTime,
     /// R1: Startup deletes the journal without writing its entries to the segments.
     SkipJournalReplay,
-    /// R5: Replay ignores the journal fence, and writes the entries of batches that the log has truncated.
+    /// R5: Replay ignores the journal fence, and writes the entries of batches that the log has truncated. Recovery
+    /// takes what remains of an overwritten batch for a torn write.
     ReplayBelowFence,
     /// R3: Replay does not report missing journal records, so the broker registers as if it had lost nothing.
     IgnoreJournalCorruption,
