@@ -326,10 +326,11 @@ class TestWhileReadsOfOneTopicHang:
                 assert time.monotonic() - started <= latency_bound(0.3)
                 assert entry["error"] == errors.NONE and entry["records"]
             consumer.read_to_end(count)
-        # Each check of the store writes one probe object and deletes it. A DELETE request has its keys in the body.
+        # Each probe and each ownership record takes one PUT and one DELETE, which has its keys in the body.
         requests = [request for request in cluster.proxy.since(killed_at) if request.source == 2]
         puts, deletes = ([request for request in requests if request.verb == verb] for verb in ("PUT", "DELETE"))
-        assert all("/probe/" in request.key for request in puts) and len(deletes) <= len(puts), puts + deletes
+        assert all("/probe/" in request.key or "/owners/" in request.key for request in puts), puts
+        assert len(deletes) <= len(puts), puts + deletes
         cluster.wait_for_isr([METADATA_TOPIC, "untiered", "large"], nodes=[1])
 
     @pytest.mark.full
