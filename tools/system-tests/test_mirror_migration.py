@@ -260,16 +260,16 @@ def test_forced_promotion_lists_the_default_retention_of_topics_that_the_source_
 
 
 def test_forced_promotion_applies_a_shorter_default_retention_only_if_that_is_accepted(sandbox, source, cluster):
-    for name in ("kept", "accepted"):
+    for name in ("forced", "accepted"):
         source.create(name)
-    start_mirror(sandbox, source.address, cluster, "kept", "accepted", "--no-acls")
-    wait_until_copied(cluster, source.address, ["kept", "accepted"])
-    promote(cluster, source.address, "kept", "--force")
+    start_mirror(sandbox, source.address, cluster, "forced", "accepted", "--no-acls")
+    wait_until_copied(cluster, source.address, ["forced", "accepted"])
+    promote(cluster, source.address, "forced", "--force")
     promote(cluster, source.address, "accepted", "--force", "--accept", "retention.ms")
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
-    described = admin.describe_configs([ConfigResource("topic", name) for name in ("kept", "accepted")])
+    described = admin.describe_configs([ConfigResource("topic", name) for name in ("forced", "accepted")])
     retention = {topic.name: configs.result(30)["retention.ms"].value for topic, configs in described.items()}
-    assert retention == {"kept": "-1", "accepted": "604800000"}
+    assert retention == {"forced": "-1", "accepted": "604800000"}
 
 
 def test_promotion_stops_if_the_mirror_copies_a_risk_at_the_last_moment(sandbox, source, cluster):
