@@ -81,6 +81,8 @@ struct Cursor {
     last: Bytes,
     /// Whether the log was allowed to be incomplete at the last check. It may have been replaced since.
     is_exempt: bool,
+    /// The partition directory at the last check.
+    dir_inode: Option<u64>,
 }
 
 /// The replica being checked and its high watermark.
@@ -143,7 +145,10 @@ impl PrefixChecker {
             for (tp, high_watermark) in self.high_watermarks(*broker, machine) {
                 let known = self.replicas.borrow_mut().remove(&(*broker, tp.clone())).unwrap_or_default();
                 let is_exempt = history.lost_records.may_end_below(machine, &tp, high_watermark);
-                let known = if known.is_exempt && !is_exempt { Cursor::default() } else { known };
+                // A replica that is removed and added again can have the same records in other segments.
+                let dir_inode = machine.disk().inode(format!("{LOG_DIR}/{}", dir_name(&tp))).ok();
+                let is_replaced = dir_inode != known.dir_inode || (known.is_exempt && !is_exempt);
+                let known = if is_replaced { Cursor::default() } else { known };
                 let log = journals.log(&dir_name(&tp));
                 // A leader that is deposed during a backfill discards its log (R21).
                 if log.as_ref().is_some_and(|log| log.is_backfilling) {
@@ -158,7 +163,7 @@ impl PrefixChecker {
                 } else {
                     known
                 };
-                self.replicas.borrow_mut().insert((*broker, tp), Cursor { is_exempt, ..seen });
+                self.replicas.borrow_mut().insert((*broker, tp), Cursor { is_exempt, dir_inode, ..seen });
             }
         }
     }

@@ -54,7 +54,7 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// every four seconds has fallen behind into tiered storage. In seed 2747746286, a deposed leader publishes a short
 /// remote segment after its successor has published a longer one at the same offset. In seed 2747746473, a failover in
 /// object mode waits for a WAL bucket with high latency. In seed 2200515034, a broker recovers from two failovers at
-/// once, and both scan the same stream.
+/// once, and both scan the same stream. In seed 4010022588, a replica is removed and added again between two checks.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -86,6 +86,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     3_469_588_311,
     3_469_588_508,
     3_471_683_279,
+    4_010_022_588,
 ];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
