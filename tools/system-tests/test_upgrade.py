@@ -120,6 +120,8 @@ def test_migrated_early_cluster_can_be_rolled_back(sandbox, earlier_binary):
     cluster = RecordedCluster(sandbox)
     expected = cluster.unpack("level-1-early")
     cluster.start_all()
+    # The recovery of a restored partition reads the early build's backup, which only this build can decode.
+    cluster.assert_serves(expected)
     cluster.stop()
     for node in cluster.nodes:
         start_earlier(cluster, node, earlier_binary)
