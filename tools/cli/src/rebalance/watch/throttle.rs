@@ -1,7 +1,7 @@
 //! Sets and removes the throttles of the watch loop, and leaves all others as they are.
 //!
 //! The loop keeps no state, so its throttles carry marks by which any later process recognizes them. In a topic's
-//! lists, the broker ID has a leading zero, as in `3:012`. So has a rate.
+//! lists, the broker ID has a leading zero, as in `3:012`. So has a rate, which also ends in [`MARK_DIGITS`].
 //!
 //! The rates are set as the cluster's defaults. That covers brokers that are down, and a broker's own rate prevails.
 
@@ -14,6 +14,8 @@ use usize_cast::FromUsize;
 use crate::rebalance::session::Session;
 use crate::rebalance::snapshot::Snapshot;
 use crate::rebalance::throttle::{THROTTLED_RATES, THROTTLED_REPLICAS};
+
+const MARK_DIGITS: u64 = 417;
 
 const RATES: [&str; 3] = [THROTTLED_RATES[0], THROTTLED_RATES[1], "replica.alter.log.dirs.io.max.bytes.per.second"];
 
@@ -113,24 +115,27 @@ fn with_own_entries(list: &BTreeSet<String>, wanted: &[Listed<'_>]) -> BTreeSet<
 
 /// Sets the cluster's default rates, or removes them for `None`. Unless `may_add` is set, a missing rate stays missing.
 pub(super) fn set_rate(session: &mut Session, rate: Option<u64>, may_add: bool) -> Result<(), ClientError> {
-    // Kafka's type of these configs is `long`.
-    let rate = rate.map(|rate| rate.min(i64::MAX.unsigned_abs()));
     let current = session.run(|client| client.default_broker_configs(&RATES))?;
     let mut changes = Vec::new();
     for key in RATES {
         let current = current.get(key).map(String::as_str);
         if (may_add || current.is_some()) && needs_change(current, rate) {
-            changes.push((key, rate.map(|rate| format!("0{rate}"))));
+            changes.push((key, rate.map(|rate| format!("0{}", mark(rate)))));
         }
     }
     if changes.is_empty() { Ok(()) } else { session.alter_broker_defaults(&changes) }
 }
 
+/// Returns a rate that is within 1,000 bytes per second of `rate` and fits into Kafka's `long`.
+fn mark(rate: u64) -> u64 {
+    rate.min(i64::MAX.unsigned_abs()) / 1000 * 1000 + MARK_DIGITS
+}
+
 /// Each change is a record in the metadata log, so a rate that is nearly right stays.
 fn needs_change(current: Option<&str>, wanted: Option<u64>) -> bool {
     let Some(current) = current else { return wanted.is_some() };
-    let own = current.strip_prefix('0').and_then(|rate| rate.parse::<u64>().ok());
-    own.is_some_and(|own| wanted.is_none_or(|wanted| wanted.abs_diff(own) > own / 20))
+    let own = current.strip_prefix('0').and_then(|rate| rate.parse().ok()).filter(|rate| *rate == mark(*rate));
+    own.is_some_and(|own| wanted.is_none_or(|wanted| mark(wanted).abs_diff(own) > own / 20))
 }
 
 #[cfg(test)]
@@ -157,7 +162,7 @@ mod tests {
 
     #[test]
     fn rate_of_an_operator_is_neither_changed_nor_removed() {
-        for rate in ["1000000", "1000417", "417", "0"] {
+        for rate in ["1000000", "1000417", "417", "01000000", "0"] {
             assert!(!needs_change(Some(rate), None) && !needs_change(Some(rate), Some(5_000)), "{rate}");
         }
         let own = Some("01000417");
