@@ -4,6 +4,7 @@ The tests are the steps of one scenario: they share a cluster and depend on runn
 """
 
 import math
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +15,7 @@ from confluent_kafka import Producer
 from support import confluent, messages
 from support.cluster import BROKERS, CommandError, s3_url
 from support.cost_attribution import METRIC_PREFIX
+from support.environment import missing_prerequisite
 from support.records import text_slice
 from support.replication import REQUEST_METRICS
 from support.scale import scaled
@@ -54,6 +56,9 @@ def local_start_offset(cluster, node):
 @pytest.fixture(scope="module")
 def cluster(module_sandbox, kafka_tools):
     """A cluster whose topic has the first half of the records, the oldest of them only in tiered storage."""
+    space = shutil.disk_usage(module_sandbox.path)
+    if space.free < (space.used + space.free) // 6:
+        missing_prerequisite(f"brokers would evict local segments, because {module_sandbox.path} is nearly full")
     cluster = module_sandbox.dev_cluster(
         {"remote.log.manager.task.interval.ms": 500, "log.retention.check.interval.ms": 500}
     )

@@ -29,9 +29,25 @@ pub struct DirEntry {
 /// The size and the free space of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskSpace {
+    /// The space that is used or usable. `df` takes its percentage from the same sum.
     pub total_bytes: u64,
     /// The free space that is available to an unprivileged process.
     pub usable_bytes: u64,
+    /// The free space that only privileged processes can use. It can be most of a thinly provisioned volume.
+    pub reserved_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Takes the three sizes of `statvfs`: `free_bytes` includes the reserved space, and `usable_bytes` does not.
+    pub fn new(size_bytes: u64, free_bytes: u64, usable_bytes: u64) -> Self {
+        let reserved_bytes = free_bytes.saturating_sub(usable_bytes);
+        Self { total_bytes: size_bytes.saturating_sub(reserved_bytes), usable_bytes, reserved_bytes }
+    }
+
+    /// Returns the size of the file system, as Kafka reports it.
+    pub fn size_bytes(self) -> u64 {
+        self.total_bytes.saturating_add(self.reserved_bytes)
+    }
 }
 
 /// An exclusive lock on a directory, released when dropped.

@@ -80,7 +80,7 @@ async fn describe(log_dir: &LogDirState, topics: Vec<DescribeLogDirsTopic>) -> D
             return DescribeLogDirsResult { error_code: ErrorCode::UnknownServerError.code(), ..result };
         }
     };
-    let total_bytes = bytes_to_wire(space.total_bytes);
+    let total_bytes = bytes_to_wire(space.size_bytes());
     let usable_bytes = bytes_to_wire(space.usable_bytes);
     DescribeLogDirsResult { topics, total_bytes, usable_bytes, ..result }
 }

@@ -59,7 +59,7 @@ pub(super) async fn run(dir: &LogDirState, log_dir: usize, shards: &[Sender<Repl
 }
 
 fn bytes_to_free(space: DiskSpace, is_full: bool) -> u64 {
-    let DiskSpace { total_bytes, usable_bytes } = space;
+    let DiskSpace { total_bytes, usable_bytes, .. } = space;
     if is_full || usable_bytes < total_bytes / 100 * START_PERCENT {
         (total_bytes / 100 * END_PERCENT).saturating_sub(usable_bytes)
     } else {
@@ -154,10 +154,17 @@ mod tests {
 
     #[test]
     fn full_directory_evicts_until_its_reserve_fits_again() {
-        let to_free = |usable_bytes, is_full| bytes_to_free(DiskSpace { total_bytes: 1000, usable_bytes }, is_full);
+        let to_free = |usable_bytes, is_full| bytes_to_free(DiskSpace::new(1000, usable_bytes, usable_bytes), is_full);
         assert_eq!([0, 149, 150, 900].map(|usable| to_free(usable, false)), [160, 11, 0, 0]);
         // The largest reserve and its margin need 157 bytes.
         assert_eq!([152, 900].map(|usable| to_free(usable, true)), [8, 0]);
+    }
+
+    #[test]
+    fn reserved_space_counts_as_neither_used_nor_free() {
+        let half_used = DiskSpace::new(9000, 8500, 500);
+        assert_eq!((bytes_to_free(half_used, false), half_used.size_bytes()), (0, 9000));
+        assert_eq!(bytes_to_free(DiskSpace::new(9000, 8100, 100), false), 60);
     }
 
     #[test]

@@ -30,7 +30,7 @@ impl LogDirMetrics {
             loop {
                 if let Ok(space) = fs::disk_space(&log_dir.path).await {
                     self.free.with(&[&path]).set(to_gauge_value(space.usable_bytes));
-                    self.total.with(&[&path]).set(to_gauge_value(space.total_bytes));
+                    self.total.with(&[&path]).set(to_gauge_value(space.size_bytes()));
                 }
                 sleep(SAMPLE_INTERVAL).await;
             }

@@ -245,5 +245,5 @@ pub(super) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     // SAFETY: The struct consists of integers, and all of its bytes are initialized.
     let stats = unsafe { stats.assume_init() };
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-    Ok(DiskSpace { total_bytes: bytes(stats.f_blocks), usable_bytes: bytes(stats.f_bavail) })
+    Ok(DiskSpace::new(bytes(stats.f_blocks), bytes(stats.f_bfree), bytes(stats.f_bavail)))
 }

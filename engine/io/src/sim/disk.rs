@@ -297,7 +297,7 @@ impl Disk {
     pub(crate) fn space(&self, path: &Path) -> io::Result<DiskSpace> {
         self.find(path)?;
         let total_bytes = self.capacity_bytes.unwrap_or(TOTAL_BYTES);
-        Ok(DiskSpace { total_bytes, usable_bytes: total_bytes.saturating_sub(self.used_bytes()) })
+        Ok(DiskSpace { total_bytes, usable_bytes: total_bytes.saturating_sub(self.used_bytes()), reserved_bytes: 0 })
     }
 
     pub(crate) fn create_dir(&mut self, path: &Path) -> io::Result<()> {
