@@ -19,6 +19,7 @@ mod connector;
 mod tests;
 
 use std::cell::Cell;
+use std::io::ErrorKind;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -69,7 +70,13 @@ pub struct PeerAddress {
 pub enum RpcError {
     /// The request was not sent, so it is safe to retry.
     #[error("failed to connect to {host}:{port}: {reason}")]
-    Unreachable { host: String, port: u16, reason: String },
+    Unreachable {
+        host: String,
+        port: u16,
+        reason: String,
+        /// The peer's machine has responded, but nothing listens on the port.
+        is_refused: bool,
+    },
     /// The connection was lost. The peer may have processed the request.
     #[error("lost the connection to {host}:{port}")]
     Disconnected { host: String, port: u16 },
@@ -118,6 +125,8 @@ struct QueuedRequest {
 enum ConnectionFailure {
     /// The request was not sent.
     Unreachable(String),
+    /// The request was not sent, because the peer's machine refused the connection.
+    Refused(String),
     /// Some or all of the request was sent.
     Disconnected,
 }
@@ -203,7 +212,10 @@ impl PeerClient {
         match outcome {
             Ok(Some(Ok(response))) => Ok(response),
             Ok(Some(Err(ConnectionFailure::Unreachable(reason)))) => {
-                Err(RpcError::Unreachable { host: host(), port, reason })
+                Err(RpcError::Unreachable { host: host(), port, reason, is_refused: false })
+            }
+            Ok(Some(Err(ConnectionFailure::Refused(reason)))) => {
+                Err(RpcError::Unreachable { host: host(), port, reason, is_refused: true })
             }
             Ok(Some(Err(ConnectionFailure::Disconnected))) => Err(RpcError::Disconnected { host: host(), port }),
             Ok(None) | Err(_) => Err(RpcError::TimedOut { host: host(), port, limit }),
@@ -259,9 +271,9 @@ async fn run_send_loop(
             }
             match connect(&address, &connector, &progress, &queued, class).await {
                 Ok(connected) => connection = Some(connected),
-                Err(reason) => {
+                Err(failure) => {
                     reconnect_at = Some(now() + with_jitter(backoff.next_delay()));
-                    let _ = queued.reply.send(Err(ConnectionFailure::Unreachable(reason)));
+                    let _ = queued.reply.send(Err(failure));
                     continue;
                 }
             }
@@ -279,14 +291,21 @@ async fn connect(
     progress: &Progress,
     request: &QueuedRequest,
     class: TaskPriority,
-) -> Result<PeerConnection, String> {
+) -> Result<PeerConnection, ConnectionFailure> {
     // The attempt gets the request's whole timeout, because the backoff may have used most of the request's own time.
     let connected = timeout(request.limit.min(CONNECT_TIMEOUT), Stream::connect(&address.host, address.port)).await;
-    let stream = connected.map_err(|_| "the connection attempt timed out")?.map_err(|error| error.to_string())?;
+    let stream = match connected {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+            return Err(ConnectionFailure::Refused(error.to_string()));
+        }
+        Ok(Err(error)) => return Err(ConnectionFailure::Unreachable(error.to_string())),
+        Err(_) => return Err(ConnectionFailure::Unreachable("the connection attempt timed out".to_owned())),
+    };
     let host_moved = stream.wait_until_host_moved();
-    let transport = connector.handshake(stream, address).await?;
+    let transport = connector.handshake(stream, address).await.map_err(ConnectionFailure::Unreachable)?;
     let connection =
         PeerConnection::new(transport, address.clone(), connector.clone(), progress.clone(), host_moved, class);
-    connection.authenticate(request.deadline).await?;
+    connection.authenticate(request.deadline).await.map_err(ConnectionFailure::Unreachable)?;
     Ok(connection)
 }

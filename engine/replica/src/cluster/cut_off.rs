@@ -5,16 +5,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::sync::join::{join, join_all};
-use sakia_io::{Instant, Stream, TaskPriority, now, sleep, sleep_until, timeout};
+use sakia_io::sync::join::join_all;
+use sakia_io::{Instant, TaskPriority, now, sleep, sleep_until};
 use sakia_metadata::image::BrokerImage;
 use sakia_metadata::impairment::Impairments;
-use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
+use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient, RpcError};
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
 use tracing::{error, info};
@@ -37,16 +36,6 @@ struct Peer {
     /// Whether the peer's machine has refused a connection since the peer last responded. A broker that restarts
     /// without a controller accepts connections, but serves nothing.
     is_stopped: Cell<bool>,
-}
-
-impl Peer {
-    async fn check_if_stopped(&self) {
-        let PeerAddress { host, port, .. } = self.client.address();
-        let connected = timeout(PROBE_INTERVAL, Stream::connect(host, *port)).await;
-        if matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {
-            self.is_stopped.set(true);
-        }
-    }
 }
 
 pub(super) struct CutOffDetector {
@@ -86,8 +75,7 @@ impl CutOffDetector {
         let session_timeout = self.context.config.session_timeout;
         while self.lifecycle.is_heartbeat_failing() && self.lifecycle.unfenced_at() == Some(unfenced_at) {
             let started_at = now();
-            let probes = join_all(peers.iter().map(|peer| self.probe(peer)));
-            join(probes, join_all(peers.iter().map(Peer::check_if_stopped))).await;
+            join_all(peers.iter().map(|peer| self.probe(peer))).await;
             let is_lost = |peer: &&Peer| peer.confirmed_at.get().is_none_or(|at| now() >= at + session_timeout);
             let lost: BTreeSet<BrokerId> = peers.iter().filter(is_lost).map(|peer| peer.id).collect();
             let is_replaced = self.context.registration.get().epoch_to_renew().is_some();
@@ -122,10 +110,15 @@ impl CutOffDetector {
     }
 
     async fn probe(&self, peer: &Peer) {
-        if let Ok(response) = peer.client.call(&DescribeClusterRequest::default(), 0, PROBE_INTERVAL).await {
-            let is_listed = response.brokers.iter().any(|broker| broker.broker_id == self.context.broker_id().get());
-            peer.confirmed_at.set(is_listed.then(now));
-            peer.is_stopped.set(false);
+        match peer.client.call(&DescribeClusterRequest::default(), 0, PROBE_INTERVAL).await {
+            Ok(response) => {
+                let is_listed =
+                    response.brokers.iter().any(|broker| broker.broker_id == self.context.broker_id().get());
+                peer.confirmed_at.set(is_listed.then(now));
+                peer.is_stopped.set(false);
+            }
+            Err(RpcError::Unreachable { is_refused: true, .. }) => peer.is_stopped.set(true),
+            Err(_) => {}
         }
     }
 
