@@ -104,6 +104,12 @@ number!(
     MetadataIndex(i64)
 );
 
+impl MetadataIndex {
+    /// The position of a broker that has taken a store from a later history of the cluster. How far that history has
+    /// come is unknown, but it is beyond the end of this one.
+    pub const LATER_HISTORY: Self = Self(i64::MAX);
+}
+
 impl Offset {
     /// Returns the offset plus `delta`. Panics on overflow.
     #[must_use]

@@ -11,7 +11,6 @@ use std::time::Duration;
 use sakia_config::RetentionLimits;
 use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, wall_clock_ms};
 use sakia_log::retention::RetentionConfig;
-use sakia_protocol::ids::Offset;
 use sakia_remote::tiered::SegmentState;
 use sakia_remote::tiered::event::{EventPartition, PartitionDeleteState};
 use sakia_replica::partition::Partition;
@@ -36,7 +35,12 @@ const MAX_DELETE_BACKOFF: Duration = Duration::from_mins(10);
 pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), TieringError> {
     let state = &task.state;
     let log = state.log();
-    let start = start_after_retention(state, state.partition.config().retention_limits());
+    let extent =
+        LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
+    let RetentionLimits { bytes, age } = state.partition.config().retention_limits();
+    let start =
+        log_start_after_retention(&state.readable_segments(), RetentionConfig { bytes, age }, extent, wall_clock_ms());
+    let start = start.min(state.partition.high_watermark());
     if start > log.log_start_offset() {
         let topic = state.topic();
         let partition = state.key().partition;
@@ -59,16 +63,6 @@ pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
         delete_segment(task, &remote).await?;
     }
     Ok(())
-}
-
-/// Returns the offset at which `limits` let the log start, if they delete only records that are in tiered storage.
-fn start_after_retention(state: &TieredPartition, limits: RetentionLimits) -> Offset {
-    let log = state.log();
-    let extent =
-        LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
-    let limits = RetentionConfig { bytes: limits.bytes, age: limits.age };
-    let start = log_start_after_retention(&state.readable_segments(), limits, extent, wall_clock_ms());
-    start.min(state.partition.high_watermark())
 }
 
 /// Starts the log at the first record that belongs on the replicas' disks, if tiering was disabled or the remote

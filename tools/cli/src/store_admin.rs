@@ -193,22 +193,21 @@ fn objection_to_deleting(url: &str, dir: &str, age: Duration, output: &OutputArg
 }
 
 fn claim(url: &str, marker: &str, output: &OutputArgs) -> Result<(), CliError> {
-    let cluster_id = if let Some((cluster_id, _)) = parse_marker_name(marker) {
+    let (cluster_id, next) = if let Some((cluster_id, _)) = parse_marker_name(marker) {
         let marker = marker.to_owned();
         with_store(url, async move |store, root| {
             let parts = vec![Bytes::from_static(MARKER_CONTENTS)];
             store.put(Put { key: marker_key(&root, &marker), parts, create_only: CreateOnly::No }).await
         })?;
-        cluster_id
+        (cluster_id, "")
     } else if let Some((cluster_id, store_name, point)) = parse_takeover_token(marker) {
         let _progress = Progress::new(output.format(), "checking that no cluster uses the store", Unit::None, None);
         take_over(url, cluster_id.to_owned(), store_name.to_owned(), point)?;
-        cluster_id
+        (cluster_id, "; restart its brokers when they exit")
     } else {
         return Err(CliError::invalid(format!("{marker:?} is not an ownership marker; copy it from a broker's log")));
     };
     let value = json!({ "url": url, "cluster": cluster_id });
-    let next = if parse_marker_name(marker).is_some() { "" } else { "; restart its brokers when they exit" };
     print(output.format(), &value, || format!("{url} now belongs to cluster {cluster_id}{next}\n"))
 }
 

@@ -7,14 +7,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::permissions::{make_private, make_tree_private};
+use sakia_log::checkpoint::{META_FILE, PARTITION_FILE};
 use tracing::warn;
 
 /// The mode bit of a directory that all users share.
 const STICKY: u32 = 0o1000;
 
 /// The directories of a node that have no ID in their names.
-const FIXED_NAMES: [&str; 3] = ["__cluster_metadata-0", "sakia-inventory", "remote-log-index-cache"];
+const FIXED_NAMES: [&str; 3] = [METADATA_LOG_DIR, "sakia-inventory", "remote-log-index-cache"];
 
 pub(crate) fn apply(log_dirs: &[PathBuf]) {
     // The node itself reports a directory that is missing.
@@ -41,7 +43,7 @@ fn make_log_dir_private(dir: &Path) -> io::Result<()> {
         }
     }
     // If no node has run here, the files are those of another program.
-    is_shared |= own_dirs.is_empty() && !files.is_empty() && !dir.join("meta.properties").exists();
+    is_shared |= own_dirs.is_empty() && !files.is_empty() && !dir.join(META_FILE).exists();
     let mut result = Ok(());
     for path in own_dirs.iter().chain(files.iter().filter(|_| !is_shared)) {
         result = result.and(make_tree_private(path));
@@ -60,7 +62,7 @@ fn make_log_dir_private(dir: &Path) -> io::Result<()> {
 fn is_node_dir(name: &str, path: &Path) -> bool {
     let id = name.strip_prefix("journal.").or_else(|| name.strip_prefix("segments."));
     let has_id = id.and_then(|id| id.get(..16)).is_some_and(|id| u64::from_str_radix(id, 16).is_ok());
-    has_id || FIXED_NAMES.contains(&name) || path.join("partition.metadata").exists()
+    has_id || FIXED_NAMES.contains(&name) || path.join(PARTITION_FILE).exists()
 }
 
 #[cfg(test)]

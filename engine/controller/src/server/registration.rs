@@ -98,10 +98,10 @@ pub(super) async fn unregister(
 /// Starts a new incarnation because a broker has seen entries that this metadata log does not contain (R13).
 ///
 /// The log was restored from an older copy or lost its tail. The lost entries are unknown, so no identifier that
-/// they may have assigned can be reused. A broker that takes a store from a later history reports the highest index.
+/// they may have assigned can be reused.
 async fn begin_incarnation(controller: &Controller, broker: BrokerId, seen: MetadataIndex) -> Result<(), ProposeError> {
     let image = controller.image();
-    if seen.get() == i64::MAX {
+    if seen == MetadataIndex::LATER_HISTORY {
         info!(%broker, "beginning a new incarnation, because `sakia store claim` has passed a store to this history");
     } else {
         error!(

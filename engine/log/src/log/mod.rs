@@ -771,8 +771,9 @@ impl Log {
         }
     }
 
-    /// Like [`Self::expire_producers`] for the batches below `copied_end`, which this replica has appended recently
-    /// although they may have been produced long ago.
+    /// Removes the idle producers whose last batch is below `copied_end`, without waiting for a second check.
+    ///
+    /// A replica that catches up has appended those batches recently, although they may have been produced long ago.
     pub async fn expire_copied_producers(&self, copied_end: Offset, now_ms: i64, expiration: Duration) {
         let recent = copied_end.min(self.log_end_offset());
         if recent > self.0.producers.borrow().last_expiration_offset {

@@ -523,8 +523,7 @@ impl BrokerLifecycle {
     fn latest_metadata_position(&self) -> (Uuid, Option<MetadataIndex>) {
         let image = self.context.image.borrow();
         if self.needs_new_incarnation.get() {
-            // How far the other history has come is unknown, but it is beyond the end of this log.
-            return (image.incarnation, Some(MetadataIndex::new(i64::MAX)));
+            return (image.incarnation, Some(MetadataIndex::LATER_HISTORY));
         }
         if !image.cluster_id.is_empty() {
             return (image.incarnation, Some(image.index));

@@ -255,7 +255,7 @@ impl Scanner<'_> {
     ) -> Result<Vec<(u64, Option<Head>)>, RestoreError> {
         let start_read = |entry: &StreamEntry| {
             let key = self.space.wal_object(id, first_sequence + entry.number);
-            (entry.number, spawn(TaskPriority::Background, read_slices(self.bucket.clone(), key, entry.length)))
+            (entry.number, spawn(TaskPriority::Background, download_head(self.bucket.clone(), key, entry.length)))
         };
         let mut heads = Vec::new();
         for (number, read) in entries.iter().map(start_read).collect::<Vec<_>>() {
@@ -276,7 +276,7 @@ impl Scanner<'_> {
 }
 
 /// Returns the head of an object, or `None` if that is corrupt.
-async fn read_slices(bucket: BucketLocation, key: ObjectKey, length: u64) -> Result<Option<Head>, RestoreError> {
+async fn download_head(bucket: BucketLocation, key: ObjectKey, length: u64) -> Result<Option<Head>, RestoreError> {
     let mut head_length = HEAD_BYTES.min(length);
     let mut corruption = CorruptionCheck::default();
     loop {
