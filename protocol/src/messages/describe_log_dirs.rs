@@ -3,7 +3,7 @@
 //! Returns the size of the partitions in each log directory.
 
 use crate::api::{ApiKey, Request};
-use crate::codec::{Decode, Encode, Reader, WireError, Writer};
+use crate::codec::{Decode, Encode, Reader, Tagged, WireError, Writer};
 
 /// The DescribeLogDirs request.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -112,6 +112,10 @@ pub struct DescribeLogDirsResult {
     pub usable_bytes: i64,
     /// Present from version 5.
     pub is_cordoned: bool,
+    /// Sakia extension: the part of `total_bytes` that is free but reserved for root.
+    ///
+    /// Present from version 4, tagged field 23071.
+    pub reserved_bytes: i64,
 }
 
 impl Default for DescribeLogDirsResult {
@@ -123,6 +127,7 @@ impl Default for DescribeLogDirsResult {
             total_bytes: -1,
             usable_bytes: -1,
             is_cordoned: false,
+            reserved_bytes: 0,
         }
     }
 }
@@ -131,15 +136,22 @@ impl Decode for DescribeLogDirsResult {
     const SIZE_MIN: usize = 5;
 
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError> {
-        let out = Self {
+        let mut out = Self {
             error_code: r.i16()?,
             log_dir: r.string()?,
             topics: r.array(version)?,
             total_bytes: if version >= 4 { r.i64()? } else { -1 },
             usable_bytes: if version >= 4 { r.i64()? } else { -1 },
             is_cordoned: if version >= 5 { r.bool()? } else { false },
+            reserved_bytes: 0,
         };
-        r.skip_tagged()?;
+        r.tagged(|tag, r| {
+            match tag {
+                23071 if version >= 4 => out.reserved_bytes = r.i64()?,
+                _ => return Ok(Tagged::Unknown),
+            }
+            Ok(Tagged::Known)
+        })?;
         Ok(out)
     }
 }
@@ -156,7 +168,15 @@ impl Encode for DescribeLogDirsResult {
         if version >= 5 {
             w.bool(self.is_cordoned);
         }
-        w.no_tagged();
+        w.tagged(|tags| {
+            if version >= 4 && self.reserved_bytes != 0 {
+                tags.field(23071, |w| {
+                    w.i64(self.reserved_bytes);
+                    Ok(())
+                })?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 }

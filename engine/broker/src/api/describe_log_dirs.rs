@@ -82,7 +82,8 @@ async fn describe(log_dir: &LogDirState, topics: Vec<DescribeLogDirsTopic>) -> D
     };
     let total_bytes = bytes_to_wire(space.size_bytes());
     let usable_bytes = bytes_to_wire(space.usable_bytes);
-    DescribeLogDirsResult { topics, total_bytes, usable_bytes, ..result }
+    let reserved_bytes = bytes_to_wire(space.reserved_bytes);
+    DescribeLogDirsResult { topics, total_bytes, usable_bytes, reserved_bytes, ..result }
 }
 
 fn bytes_to_wire(bytes: u64) -> i64 {

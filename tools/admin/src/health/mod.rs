@@ -222,9 +222,10 @@ impl Health {
     pub fn check_log_dirs(&mut self, id: i32, log_dirs: &[DescribeLogDirsResult]) {
         for dir in log_dirs {
             let name = format!("{} on broker {id}", dir.log_dir);
+            let total_bytes = dir.total_bytes.saturating_sub(dir.reserved_bytes);
             if dir.error_code != 0 {
                 self.add(checks::OFFLINE_LOG_DIRS, name);
-            } else if (0..dir.total_bytes / 100 * LOW_SPACE_PERCENT).contains(&dir.usable_bytes) {
+            } else if (0..total_bytes / 100 * LOW_SPACE_PERCENT).contains(&dir.usable_bytes) {
                 self.add(checks::LOW_SPACE, format!("{name} ({} free)", format::bytes(dir.usable_bytes as f64)));
             }
         }

@@ -78,7 +78,7 @@ fn starved_shard_degrades_the_cluster() {
 #[test]
 fn disk_is_noted_only_below_the_level_that_eviction_keeps() {
     let with_free = |usable_bytes| {
-        let dir = DescribeLogDirsResult { total_bytes: 1000, usable_bytes, ..Default::default() };
+        let dir = DescribeLogDirsResult { total_bytes: 5000, reserved_bytes: 4000, usable_bytes, ..Default::default() };
         assess(|health| health.check_log_dirs(1, &[dir]))
     };
     assert_eq!([with_free(150), with_free(100)], ["healthy"; 2]);

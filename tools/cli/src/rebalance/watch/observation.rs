@@ -57,7 +57,7 @@ pub(super) fn observe(snapshot: &Snapshot, throughput: &Throughput) -> Observati
             observed.log_dirs.push(LogDir {
                 broker,
                 path: dir.log_dir.clone(),
-                total_bytes: u64::try_from(dir.total_bytes).unwrap_or(0),
+                total_bytes: u64::try_from(dir.total_bytes.saturating_sub(dir.reserved_bytes)).unwrap_or(0),
                 free_bytes: u64::try_from(dir.usable_bytes).unwrap_or(0),
                 is_cordoned: dir.is_cordoned,
                 replicas,
