@@ -775,16 +775,15 @@ impl Log {
     ///
     /// A replica that catches up has appended those batches recently, although they may have been produced long ago.
     pub async fn expire_copied_producers(&self, copied_end: Offset, now_ms: i64, expiration: Duration) {
-        let recent = copied_end.min(self.log_end_offset());
-        if recent > self.0.producers.borrow().last_expiration_offset {
-            self.expire_producers_below(recent, now_ms, expiration).await;
-        }
+        self.expire_producers_below(copied_end.min(self.log_end_offset()), now_ms, expiration).await;
     }
 
     /// Removes the idle producers whose last batch is below `recent`. Returns `false` if a truncation has intervened.
     async fn expire_producers_below(&self, recent: Offset, now_ms: i64, expiration: Duration) -> bool {
         let Parts { producers, store, .. } = &*self.0;
         let truncations = store.segments().truncations;
+        // Only the latest check is recorded, so it must cover the earlier ones.
+        let recent = producers.borrow().recorded_expiration.map_or(recent, |recorded| recorded.recent.max(recent));
         let check = Expiration { recent, cutoff_ms: now_ms.saturating_sub(millis(expiration)) };
         let mut has_expired = false;
         let mut next = Some(ProducerId::ZERO);

@@ -96,6 +96,18 @@ fn expiring_copied_producers_spares_those_that_have_appended_since() {
 }
 
 #[test]
+fn copied_producers_expire_early_after_a_regular_check_has_spared_them() {
+    TestMachine::new(1).run(async {
+        let log = open(LogConfig::default(), closed()).await;
+        append(&log, &produced(1, 0, 0, 1)).await;
+        log.expire_producers(i64::MAX, Duration::ZERO).await;
+        assert_eq!(log.producer_ids(), 1);
+        log.expire_copied_producers(offset(1), i64::MAX, Duration::ZERO).await;
+        assert_eq!(log.producer_ids(), 0);
+    });
+}
+
+#[test]
 fn expired_producers_return_neither_after_a_crash_nor_after_a_truncation() {
     let site = TestMachine::new(47);
     let expire = async |log: &Log| log.expire_producers(wall_clock_ms(), Duration::from_hours(24)).await;
