@@ -205,9 +205,8 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
             ControlMessage::FailReplicas { broker_epoch, replicas, reply } => {
                 alter_partition.fail_replicas(broker_epoch, replicas, reply);
             }
-            ControlMessage::StreamFenced { broker_epoch } | ControlMessage::AbandonWalEpoch { broker_epoch } => {
-                lifecycle.request_renewal(broker_epoch);
-            }
+            ControlMessage::StreamFenced { broker_epoch } => lifecycle.on_stream_fenced(broker_epoch),
+            ControlMessage::AbandonWalEpoch { broker_epoch } => lifecycle.request_renewal(broker_epoch),
             ControlMessage::LogLost { broker_epoch } => lifecycle.report_log_loss(broker_epoch),
             ControlMessage::Reachability { leader, is_reachable } => {
                 lifecycle.report_reachability(leader, is_reachable);
