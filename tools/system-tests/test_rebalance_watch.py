@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import time
 
@@ -57,15 +58,15 @@ class WatchedCluster(ThreeZoneCluster):
 
 
 def free_share(log_dir):
-    stats = os.statvfs(log_dir)
-    return stats.f_bavail / stats.f_blocks
+    space = shutil.disk_usage(log_dir)
+    return space.free / (space.used + space.free)
 
 
 def fill_disk(log_dir):
-    """Leaves 9.5 % of the volume free."""
-    stats = os.statvfs(log_dir)
+    """Leaves 9.5 % of the volume free, as `df` counts."""
+    space = shutil.disk_usage(log_dir)
     with open(log_dir / "lost+found" / "ballast", "wb") as ballast:
-        os.posix_fallocate(ballast.fileno(), 0, int(stats.f_bavail - 0.095 * stats.f_blocks) * stats.f_frsize)
+        os.posix_fallocate(ballast.fileno(), 0, int(space.free - 0.095 * (space.used + space.free)))
 
 
 def throttles(cluster, topics=()):
