@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_io::{Instant, now};
+use sakia_store::ownership::log::CHALLENGE_TIMEOUT;
 use tracing::info;
 
 use crate::checkers::coverage::{self, Check};
@@ -28,11 +29,13 @@ impl PauseChecker {
         let spec = &scenario.spec;
         let timeouts = Duration::from_secs(if spec.has_default_timeouts { 40 } else { 12 });
         let stall = spec.wal_store.faults.map_or(Duration::ZERO, |faults| faults.stall);
+        // After a power loss of all nodes, the brokers first challenge the owner of each store.
+        let challenge = if scenario.has_power_outage() { CHALLENGE_TIMEOUT } else { Duration::ZERO };
         Self {
             // A planned change of leaders takes several requests to the store, and a client's backoff.
             pause_max: Duration::from_secs(1) + 10 * spec.wal_store.put.base + stall,
             // A restarted node knows no addresses. It looks up the controllers, and then the brokers.
-            recovery_time: timeouts + 2 * scenario.lookup_latency(),
+            recovery_time: timeouts + challenge + 2 * scenario.lookup_latency(),
             calm_periods: RefCell::new(vec![period_from(started_at)]),
             longest_pause: Cell::default(),
         }
