@@ -19,6 +19,8 @@ pub struct PauseChecker {
     pause_max: Duration,
     /// How long a healed fault can still delay writes, through timeouts, backoffs and replicas that catch up.
     recovery_time: Duration,
+    /// Adds to `recovery_time` from a power loss of all nodes until the cluster has been calm again.
+    challenge_time: Cell<Duration>,
     /// The last period has no end while the cluster is calm or recovering.
     calm_periods: RefCell<Vec<Range<Instant>>>,
     longest_pause: Cell<Duration>,
@@ -29,13 +31,12 @@ impl PauseChecker {
         let spec = &scenario.spec;
         let timeouts = Duration::from_secs(if spec.has_default_timeouts { 40 } else { 12 });
         let stall = spec.wal_store.faults.map_or(Duration::ZERO, |faults| faults.stall);
-        // After a power loss of all nodes, the brokers first challenge the owner of each store.
-        let challenge = if scenario.has_power_outage() { CHALLENGE_TIMEOUT } else { Duration::ZERO };
         Self {
             // A planned change of leaders takes several requests to the store, and a client's backoff.
             pause_max: Duration::from_secs(1) + 10 * spec.wal_store.put.base + stall,
             // A restarted node knows no addresses. It looks up the controllers, and then the brokers.
-            recovery_time: timeouts + challenge + 2 * scenario.lookup_latency(),
+            recovery_time: timeouts + 2 * scenario.lookup_latency(),
+            challenge_time: Cell::default(),
             calm_periods: RefCell::new(vec![period_from(started_at)]),
             longest_pause: Cell::default(),
         }
@@ -44,13 +45,21 @@ impl PauseChecker {
     /// Records that something begins that may pause partitions.
     pub fn on_disruption(&self, at: Instant) {
         if let Some(period) = self.calm_periods.borrow_mut().last_mut() {
+            if period.contains(&at) {
+                self.challenge_time.take();
+            }
             period.end = period.end.min(at);
         }
     }
 
+    /// Records a power loss of all nodes, after which the brokers first challenge the owner of each store.
+    pub fn on_power_outage(&self) {
+        self.challenge_time.set(CHALLENGE_TIMEOUT);
+    }
+
     /// Records that no fault is active any more.
     pub fn on_recovery(&self, at: Instant) {
-        self.calm_periods.borrow_mut().push(period_from(at + self.recovery_time));
+        self.calm_periods.borrow_mut().push(period_from(at + self.recovery_time + self.challenge_time.get()));
     }
 
     pub fn is_calm_since(&self, since: Instant) -> bool {

@@ -753,6 +753,9 @@ impl Simulation {
     fn before_step(&self, step: &Step) {
         if let (true, Some(pauses)) = (step.can_pause_writes(), &*self.history.pause_checker.borrow()) {
             pauses.on_disruption(self.cluster.world.now());
+            if matches!(step, Step::Inject(Fault::PowerOutage)) {
+                pauses.on_power_outage();
+            }
         }
     }
 

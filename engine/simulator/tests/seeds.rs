@@ -55,6 +55,7 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// remote segment after its successor has published a longer one at the same offset. In seed 2747746473, a failover in
 /// object mode waits for a WAL bucket with high latency. In seed 2200515034, a broker recovers from two failovers at
 /// once, and both scan the same stream. In seed 4010022588, a replica is removed and added again between two checks.
+/// In seeds 749167017 and 749167046, all nodes lose power in the last step, and writes wait for the challenge.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
