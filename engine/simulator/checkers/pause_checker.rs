@@ -19,8 +19,8 @@ pub struct PauseChecker {
     pause_max: Duration,
     /// How long a healed fault can still delay writes, through timeouts, backoffs and replicas that catch up.
     recovery_time: Duration,
-    /// Adds to `recovery_time` from a power loss of all nodes until the cluster has been calm again.
-    challenge_time: Cell<Duration>,
+    /// When the ownership challenge after the latest power loss of all nodes is over. The recovery begins only then.
+    challenge_end: Cell<Instant>,
     /// The last period has no end while the cluster is calm or recovering.
     calm_periods: RefCell<Vec<Range<Instant>>>,
     longest_pause: Cell<Duration>,
@@ -36,7 +36,7 @@ impl PauseChecker {
             pause_max: Duration::from_secs(1) + 10 * spec.wal_store.put.base + stall,
             // A restarted node knows no addresses. It looks up the controllers, and then the brokers.
             recovery_time: timeouts + 2 * scenario.lookup_latency(),
-            challenge_time: Cell::default(),
+            challenge_end: Cell::new(started_at),
             calm_periods: RefCell::new(vec![period_from(started_at)]),
             longest_pause: Cell::default(),
         }
@@ -45,21 +45,22 @@ impl PauseChecker {
     /// Records that something begins that may pause partitions.
     pub fn on_disruption(&self, at: Instant) {
         if let Some(period) = self.calm_periods.borrow_mut().last_mut() {
-            if period.contains(&at) {
-                self.challenge_time.take();
-            }
             period.end = period.end.min(at);
+        }
+        if at < self.challenge_end.get() {
+            self.begin_challenge(at);
         }
     }
 
-    /// Records a power loss of all nodes, after which the brokers first challenge the owner of each store.
-    pub fn on_power_outage(&self) {
-        self.challenge_time.set(CHALLENGE_TIMEOUT);
+    /// Records that the brokers must challenge the owner of each store, or start over, once the faults are healed.
+    pub fn begin_challenge(&self, at: Instant) {
+        self.challenge_end.set(period_from(at).end);
     }
 
     /// Records that no fault is active any more.
     pub fn on_recovery(&self, at: Instant) {
-        self.calm_periods.borrow_mut().push(period_from(at + self.recovery_time + self.challenge_time.get()));
+        self.challenge_end.update(|end| end.min(at + CHALLENGE_TIMEOUT));
+        self.calm_periods.borrow_mut().push(period_from(at.max(self.challenge_end.get()) + self.recovery_time));
     }
 
     pub fn is_calm_since(&self, since: Instant) -> bool {

@@ -754,7 +754,7 @@ impl Simulation {
         if let (true, Some(pauses)) = (step.can_pause_writes(), &*self.history.pause_checker.borrow()) {
             pauses.on_disruption(self.cluster.world.now());
             if matches!(step, Step::Inject(Fault::PowerOutage)) {
-                pauses.on_power_outage();
+                pauses.begin_challenge(self.cluster.world.now());
             }
         }
     }
