@@ -78,11 +78,10 @@ impl CutOffDetector {
             join_all(peers.iter().map(|peer| self.probe(peer))).await;
             let is_lost = |peer: &&Peer| peer.confirmed_at.get().is_none_or(|at| now() >= at + session_timeout);
             let lost: BTreeSet<BrokerId> = peers.iter().filter(is_lost).map(|peer| peer.id).collect();
-            let needs_renewal = self.context.registration.get().epoch_to_renew().is_some();
-            let has_lost_stream = needs_renewal || self.lifecycle.impairments().intersects(Impairments::WAL_STREAM);
+            let is_sealed = self.context.registration.get().is_stream_sealed();
+            let has_lost_stream = is_sealed || self.lifecycle.impairments().intersects(Impairments::WAL_STREAM);
             // A successor that has sealed the stream is running, so a firewall refuses the connections.
-            let stopped = peers.iter().filter(|peer| peer.is_stopped.get() && !self.lifecycle.is_stream_sealed());
-            let stopped = stopped.map(|peer| peer.id).collect();
+            let stopped = peers.iter().filter(|peer| peer.is_stopped.get() && !is_sealed).map(|peer| peer.id).collect();
             let has_lost_half = 2 * lost.len() > peers.len();
             self.publish(has_lost_half.then_some(CutOff { lost, stopped, has_lost_stream }));
             sleep_until(started_at + PROBE_INTERVAL).await;

@@ -129,8 +129,6 @@ pub(super) struct BrokerLifecycle {
     store_claims: RefCell<BTreeMap<StoreId, (BrokerEpoch, String)>>,
     /// Whether the next registration makes the controller begin a new cluster incarnation.
     needs_new_incarnation: Cell<bool>,
-    /// The latest broker epoch whose WAL stream another broker has sealed.
-    sealed_epoch: Cell<Option<BrokerEpoch>>,
     /// Interrupts the registration and heartbeat loops when the broker has something new to send, or fails.
     state_changed: Notify,
     /// Wakes the metadata listener.
@@ -155,7 +153,6 @@ impl BrokerLifecycle {
             unfenced_at: Cell::new(None),
             store_claims: RefCell::default(),
             needs_new_incarnation: Cell::new(false),
-            sealed_epoch: Cell::new(None),
             state_changed: Notify::default(),
             registered: Notify::default(),
             renewal_requested: Notify::default(),
@@ -198,13 +195,8 @@ impl BrokerLifecycle {
     }
 
     pub(super) fn on_stream_fenced(&self, epoch: BrokerEpoch) {
-        self.sealed_epoch.update(|sealed| sealed.max(Some(epoch)));
+        self.update_registration(|registration| registration.on_stream_sealed(epoch));
         self.request_renewal(epoch);
-    }
-
-    /// Returns whether another broker has sealed the WAL stream of the current broker epoch.
-    pub(super) fn is_stream_sealed(&self) -> bool {
-        self.context.registration.get().epoch().is_some_and(|epoch| self.sealed_epoch.get() == Some(epoch))
     }
 
     /// Handles a log that has lost data although `epoch` was registered as a clean restart. The broker registers again

@@ -36,6 +36,8 @@ pub(super) struct Registration {
     last_retired_epoch: Option<BrokerEpoch>,
     /// The epoch named by the latest renewal request. The request has no effect unless that epoch is current.
     renewal_epoch: Option<BrokerEpoch>,
+    /// The latest epoch whose WAL stream another broker has sealed.
+    sealed_epoch: Option<BrokerEpoch>,
     /// Whether a log has lost data and the controller has yet to accept a registration as an unclean restart (R3).
     has_unreported_log_loss: bool,
 }
@@ -47,6 +49,7 @@ impl Registration {
             incarnation,
             last_retired_epoch: None,
             renewal_epoch: None,
+            sealed_epoch: None,
             has_unreported_log_loss: false,
         }
     }
@@ -99,6 +102,15 @@ impl Registration {
     /// Requests the renewal of `epoch`. A late request for an earlier epoch does not cancel one for a later epoch.
     pub(super) fn request_renewal(&mut self, epoch: BrokerEpoch) {
         self.renewal_epoch = self.renewal_epoch.max(Some(epoch));
+    }
+
+    /// Returns whether another broker has sealed the WAL stream of the current broker epoch.
+    pub(super) fn is_stream_sealed(&self) -> bool {
+        self.epoch().is_some_and(|epoch| self.sealed_epoch == Some(epoch))
+    }
+
+    pub(super) fn on_stream_sealed(&mut self, epoch: BrokerEpoch) {
+        self.sealed_epoch = self.sealed_epoch.max(Some(epoch));
     }
 
     pub(super) fn on_log_lost(&mut self) {
@@ -172,6 +184,21 @@ mod tests {
         registration.request_renewal(current);
         registration.request_renewal(stale);
         assert_eq!(registration.epoch_to_renew(), Some(current));
+    }
+
+    #[test]
+    fn only_a_seal_of_the_current_epoch_counts() {
+        let [stale, current, next] = [5, 9, 12].map(BrokerEpoch::new);
+        let mut registration = Registration::new(Uuid::ZERO);
+        registration.on_registered(current);
+        registration.request_renewal(current);
+        registration.on_stream_sealed(stale);
+        assert!(!registration.is_stream_sealed());
+        registration.on_stream_sealed(current);
+        registration.on_stream_sealed(stale);
+        assert!(registration.is_stream_sealed());
+        registration.on_registered(next);
+        assert!(!registration.is_stream_sealed());
     }
 
     #[test]
