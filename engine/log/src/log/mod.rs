@@ -800,6 +800,7 @@ impl Log {
         if has_expired
             && let Ok(_maintenance) = store.lock_for_maintenance().await
             && store.segments().truncations == truncations
+            && producers.borrow().recorded_expiration.is_none_or(|concurrent| concurrent.recent <= recent)
         {
             producers.borrow_mut().recorded_expiration = Some(check);
             // A full disk leaves the previous check in place, and any other failure is reported to the listener.
