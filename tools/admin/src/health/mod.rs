@@ -222,7 +222,7 @@ impl Health {
     pub fn check_log_dirs(&mut self, id: i32, log_dirs: &[DescribeLogDirsResult]) {
         for dir in log_dirs {
             let name = format!("{} on broker {id}", dir.log_dir);
-            let total_bytes = dir.total_bytes.saturating_sub(dir.reserved_bytes);
+            let total_bytes = capacity_bytes(dir);
             if dir.error_code != 0 {
                 self.add(checks::OFFLINE_LOG_DIRS, name);
             } else if (0..total_bytes / 100 * LOW_SPACE_PERCENT).contains(&dir.usable_bytes) {
@@ -287,4 +287,9 @@ impl Health {
             self.add(checks::NEAR_LIMITS, format!("{setting} on broker {id} ({percent}%)"));
         }
     }
+}
+
+/// Returns the space of a log directory that is used or usable, which is negative if the broker does not report it.
+pub fn capacity_bytes(dir: &DescribeLogDirsResult) -> i64 {
+    dir.total_bytes.saturating_sub(dir.reserved_bytes)
 }

@@ -81,7 +81,7 @@ impl LogDir {
 
     pub(super) fn all_in(response: &DescribeLogDirsResponse) -> impl Iterator<Item = Self> {
         response.results.iter().map(|dir| {
-            let total_bytes = u64::try_from(dir.total_bytes.saturating_sub(dir.reserved_bytes)).ok();
+            let total_bytes = u64::try_from(health::capacity_bytes(dir)).ok();
             let usable_bytes = u64::try_from(dir.usable_bytes).ok();
             let free = ratio(usable_bytes.map(|bytes| bytes as f64), total_bytes.map(|bytes| bytes as f64));
             Self {

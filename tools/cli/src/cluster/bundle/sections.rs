@@ -156,6 +156,7 @@ fn read_log_dirs(client: &mut Client) -> Result<Value, ClientError> {
             "online": dir.error_code == 0,
             "cordoned": dir.is_cordoned,
             "total_bytes": (dir.total_bytes >= 0).then_some(dir.total_bytes),
+            "reserved_bytes": dir.reserved_bytes,
             "usable_bytes": (dir.usable_bytes >= 0).then_some(dir.usable_bytes),
             "replicas": replicas.collect::<Value>(),
         })

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sakia_admin::health::capacity_bytes;
 use sakia_admin::planner::Role;
 use sakia_admin::planner::watch::{LogDir, Observation, Throughput, TopicSample};
 use sakia_client::{BrokerAddress, Client, ClientError};
@@ -57,7 +58,7 @@ pub(super) fn observe(snapshot: &Snapshot, throughput: &Throughput) -> Observati
             observed.log_dirs.push(LogDir {
                 broker,
                 path: dir.log_dir.clone(),
-                total_bytes: u64::try_from(dir.total_bytes.saturating_sub(dir.reserved_bytes)).unwrap_or(0),
+                total_bytes: u64::try_from(capacity_bytes(dir)).unwrap_or(0),
                 free_bytes: u64::try_from(dir.usable_bytes).unwrap_or(0),
                 is_cordoned: dir.is_cordoned,
                 replicas,
