@@ -13,7 +13,7 @@ use sakia_io::sim::Machine;
 
 use crate::checkers::history::TopicPartition;
 use crate::harness::cluster::LOG_DIR;
-use crate::harness::stored_log::{BACKFILL_MARKER, Journals, dir_name};
+use crate::harness::stored_log::{BACKFILL_MARKER, Journals, base_offset, dir_name};
 
 /// A host name and the name of a partition directory.
 type ReplicaId = (String, String);
@@ -55,9 +55,19 @@ impl LogIdentity {
         let path = format!("{LOG_DIR}/{dir}");
         let dir_inode = machine.disk().inode(&path).ok()?;
         let files = machine.disk().list_dir(&path).ok()?;
-        let is_backfilling = files.iter().any(|name| name == BACKFILL_MARKER);
+        let is_backfilling = files.iter().any(|name| name == BACKFILL_MARKER) && !is_discarded(machine, &path, &files);
         Some(Self { dir_inode, is_backfilling })
     }
+}
+
+/// Returns whether a log with a backfill marker consists of one empty segment at the marker's log start offset. A
+/// broker that discards the log removes the marker last.
+fn is_discarded(machine: &Machine, path: &str, files: &[String]) -> bool {
+    let read = |name: &str| machine.disk().content(format!("{path}/{name}")).unwrap_or_default();
+    let marker = String::from_utf8(read(BACKFILL_MARKER)).unwrap_or_default();
+    let log_start = marker.lines().nth(1).and_then(|line| line.parse().ok());
+    let mut segments = files.iter().filter(|name| name.ends_with(".log"));
+    segments.all(|segment| Some(base_offset(segment)) == log_start && read(segment).is_empty())
 }
 
 impl LostRecords {

@@ -55,7 +55,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// remote segment after its successor has published a longer one at the same offset. In seed 2747746473, a failover in
 /// object mode waits for a WAL bucket with high latency. In seed 2200515034, a broker recovers from two failovers at
 /// once, and both scan the same stream. In seed 4010022588, a replica is removed and added again between two checks.
-/// In seeds 749167017 and 749167046, all nodes lose power in the last step, and writes wait for the challenge.
+/// In seeds 749167017 and 749167046, all nodes lose power in the last step, and writes wait for the challenge. In
+/// seed 2654408733, a check falls between the deletion of a partly backfilled log and that of its marker.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -83,6 +84,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_283_048_350,
     1_283_048_603,
     2_200_515_034,
+    2_654_408_733,
     2_747_746_286,
     2_747_746_473,
     3_164_109_854,
