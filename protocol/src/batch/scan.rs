@@ -157,7 +157,7 @@ fn parse_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
 
 /// Returns the CRC-32C of a sequence of batches whose own CRCs have already been verified.
 ///
-/// Only the headers are read, which takes a few hundred nanoseconds per batch.
+/// Only the headers are read, so the time depends on the number of batches and not on their size.
 ///
 /// # Errors
 /// The [`ScanEnd`] for the first position at which `bytes` does not contain a complete batch.
