@@ -2,7 +2,7 @@
 //!
 //! The handler decodes the frame into a borrowed `FetchView` and applies it to the consumer's fetch session (KIP-227).
 //! Each attempt sends one read request to each shard that owns a changed partition. The handler makes another attempt
-//! whenever a partition changes, until it has enough bytes or the deadline passes. The response refers to the log's own
+//! whenever a partition changes, until `fetch_wait` decides to respond. The response refers to the log's own
 //! buffers, so record bytes are never copied.
 //!
 //! A consumer's fetch reserves handler memory for its entries, and stops waiting when other requests need that memory.
@@ -11,11 +11,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sync::select::{Either, either};
-use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Elapsed, Instant, OneshotSender, now, random_u64, release_free_memory, timeout};
-use sakia_log::AtLeastOne;
-use sakia_metrics::GaugeGuard;
+use sakia_io::{Instant, OneshotSender, now, random_u64, release_free_memory};
 use sakia_network::connection::{LocalFuture, Request, Response, SendPriority};
 use sakia_network::handler_memory::ELEMENT_BYTES;
 use sakia_network::response_memory::ResponsePermit;
@@ -30,18 +26,16 @@ use sakia_replica::fetch_session::{
     ConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, ResponsePartition, is_full_fetch,
 };
 use sakia_replica::pacing::pace;
-use sakia_replica::partition::FetchWaiter;
-use sakia_replica::partition::messages::{
-    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
-};
+use sakia_replica::partition::messages::{ConsumerFetchParams, FetchPartitionData, PartitionRead, ReadStatus};
 use sakia_replica::placement::{Access, ShardId};
-use sakia_replica::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
+use sakia_replica::replica_manager::messages::ReplicaMessage;
 
-use super::authorization::{authorize_read, authorize_replica_fetch, review_session};
+use super::authorization::authorize_replica_fetch;
 use super::client_software::recovers_from_follower_failure;
 use super::client_zone::ClientZone;
 use super::fetch_screening::{SMALL_FETCH_BYTES_MAX, ScreenedFetch};
-use super::{ApiContext, relay, replica_fetch, resolve_partition, resolve_topic};
+use super::fetch_wait::wait_for_records;
+use super::{ApiContext, relay, replica_fetch};
 use crate::quota::FetchThrottle;
 
 /// The upper bound on a consumer's `max_wait_ms`.
@@ -49,13 +43,6 @@ const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The minimum share of the response memory per shard.
 pub(super) const CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN: usize = 1 << 20;
-
-/// The smallest memory grant for a fetch that cannot get all it requested. If less is available, the fetch waits.
-const MEMORY_GRANT_BYTES_MIN: usize = 256 << 10;
-const _: () = assert!(MEMORY_GRANT_BYTES_MIN <= CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN / 4);
-
-/// The record bytes that a response may have even if the response memory is overdrawn.
-const SMALL_RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// The largest request that is decoded on the shard.
 const INLINE_DECODE_BYTES_MAX: usize = 256 << 10;
@@ -72,7 +59,7 @@ const CURRENT_LEADER_FROM: i16 = 16;
 #[derive(Clone, Copy)]
 pub(super) struct FetchLimits {
     pub(super) bytes_max: usize,
-    bytes_min: usize,
+    pub(super) bytes_min: usize,
     pub(super) deadline: Instant,
 }
 
@@ -322,164 +309,6 @@ fn is_rejected_before_read(error: ErrorCode) -> bool {
         error,
         ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId | ErrorCode::TopicAuthorizationFailed
     )
-}
-
-/// Reads until `min_bytes` are available, a partition fails or the deadline passes. Returns the results of the last
-/// attempt and the memory that they hold.
-///
-/// As in Kafka, a partition that is unknown or denied from the start does not end the wait for the others. Otherwise
-/// the consumers of a deleted topic would fetch in a busy loop.
-///
-/// Response memory is acquired before each read and released before waiting, so an idle consumer holds none. Once a
-/// partition needs a remote read, the broker's remote fetch timeout replaces the client's deadline, and the response is
-/// sent when the remote read completes even if it is below `min_bytes` (KIP-1018).
-async fn wait_for_records(
-    context: &ApiContext,
-    request: &Request,
-    mut limits: FetchLimits,
-    params: &ConsumerFetchParams,
-    kind: FetchKind,
-    session: &mut ConsumerSession,
-) -> (Vec<ConsumerReadResult>, Permit) {
-    let mut needs_remote_read = false;
-    let mut initially_unknown = None;
-    loop {
-        review_session(context, request, session).await;
-        let (reads, rejected) = session
-            .take_reads(|topic, index| {
-                authorize_read(context, request, topic)?;
-                resolve_partition(&*resolve_topic(context, topic)?, index)
-            })
-            .await;
-        let requested_bytes =
-            reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
-        let mut permit = acquire_response_memory(context, request, requested_bytes, limits.deadline).await;
-        let is_memory_limited = permit.amount() < requested_bytes;
-        let may_exceed = !context.response_memory.check_overdrawn(&permit);
-        let granted_bytes = if may_exceed { permit.amount() } else { permit.amount().max(SMALL_RESPONSE_BYTES_MAX) };
-        let bytes_max = if is_memory_limited { granted_bytes.min(limits.bytes_max) } else { limits.bytes_max };
-        let expired = now() >= limits.deadline;
-        let waiter = (!expired || kind != FetchKind::Sessionless).then_some(&session.waiter);
-        let mut results = read_for_consumer(context, &reads, bytes_max, may_exceed, params, waiter).await;
-        let failed = results.iter().any(ConsumerReadResult::must_respond_now)
-            || rejected.len() == session.len()
-            || rejected.len() > *initially_unknown.get_or_insert(rejected.len());
-        results.extend(rejected);
-        let bytes: usize = results.iter().map(|result| result.data.record_bytes()).sum();
-        // Other fetches may have overdrawn the memory during the read.
-        if bytes > permit.amount().max(SMALL_RESPONSE_BYTES_MAX) && context.response_memory.check_overdrawn(&permit) {
-            results.iter_mut().for_each(withhold_records);
-            return (results, context.response_memory.semaphore.empty_permit());
-        }
-        let is_remote_read_pending = !failed && results.iter().any(|result| result.status == ReadStatus::RemotePending);
-        if is_remote_read_pending && !needs_remote_read {
-            needs_remote_read = true;
-            limits.deadline = now() + context.replicas.current_config().tiered_storage.max_fetch_wait;
-            if expired {
-                // The client's deadline had passed, so the reads may not have subscribed. Repeat them.
-                session.waiter.mark(reads.iter().map(|read| read.request_index));
-                session.defer(results).await;
-                continue;
-            }
-        } else if is_remote_read_pending && expired {
-            context.metrics.expired_remote_fetches.increment();
-        }
-        permit.resize(bytes);
-        let is_starved = !may_exceed && results.iter().any(|result| result.status == ReadStatus::Withheld);
-        if expired || failed || is_starved || bytes >= limits.bytes_min {
-            return (results, permit);
-        }
-        // Waiting cannot help to reach `min_bytes` if the memory grant was too small. Completed remote reads are also
-        // returned at once.
-        let is_remote = needs_remote_read || results.iter().any(|it| it.status == ReadStatus::FromTieredStorage);
-        let is_complete = is_memory_limited || (is_remote && !is_remote_read_pending);
-        if bytes > 0 && (is_complete || session.available_bytes(&results) >= limits.bytes_min) {
-            return (results, permit);
-        }
-        session.defer(results).await;
-        drop(permit);
-        let metrics = &context.metrics;
-        let _delayed_guard = GaugeGuard::new(if is_remote_read_pending {
-            &metrics.delayed_remote_fetches
-        } else {
-            &metrics.delayed_fetches
-        });
-        let woken = either(request.wait_for_memory_contention(), session.waiter.wait());
-        if let Ok(Either::Left(())) = request.wait_for(timeout(limits.deadline - now(), woken)).await {
-            limits.deadline = now();
-        }
-    }
-}
-
-fn withhold_records(result: &mut ConsumerReadResult) {
-    if !result.data.records.is_empty() {
-        result.data.records.clear();
-        result.data.aborted_transactions.clear();
-        result.status = ReadStatus::Withheld;
-    }
-}
-
-/// Acquires memory for a response, or returns an empty permit at the deadline. One batch is read even with an empty
-/// permit.
-async fn acquire_response_memory(
-    context: &ApiContext,
-    request: &Request,
-    requested_bytes: usize,
-    deadline: Instant,
-) -> Permit {
-    if requested_bytes == 0 {
-        return context.response_memory.semaphore.empty_permit();
-    }
-    let granted = context.response_memory.semaphore.acquire(requested_bytes, MEMORY_GRANT_BYTES_MIN);
-    match timeout(deadline - now(), either(granted, request.wait_for_memory_contention())).await {
-        Ok(Either::Left(permit)) => permit,
-        Ok(Either::Right(())) | Err(Elapsed) => context.response_memory.semaphore.empty_permit(),
-    }
-}
-
-/// Performs the reads of one attempt.
-///
-/// Only the first partition with records may exceed the limits by one batch (KIP-74), so only the shard of the first
-/// partition is allowed to. If that yields no records at all, the first partition whose batch did not fit is read
-/// again. No partition exceeds the limits unless `may_exceed` is set.
-async fn read_for_consumer(
-    context: &ApiContext,
-    reads: &[PartitionRead],
-    bytes_max: usize,
-    may_exceed: bool,
-    consumer: &ConsumerFetchParams,
-    waiter: Option<&FetchWaiter>,
-) -> Vec<ConsumerReadResult> {
-    let request = |reads, bytes_max, is_first: bool, waiter, reply| {
-        let at_least_one = if is_first && may_exceed { AtLeastOne::Yes } else { AtLeastOne::No };
-        let consumer = consumer.clone();
-        ReplicaMessage::ConsumerFetch(ConsumerFetchRequest { reads, bytes_max, at_least_one, consumer, waiter, reply })
-    };
-    let mut results: Vec<ConsumerReadResult> =
-        read_on_shards(context, reads, bytes_max, |shard_reads, share, reply| {
-            let has_first_read = shard_reads[0].request_index == reads[0].request_index;
-            request(shard_reads, share, has_first_read, waiter.cloned(), reply)
-        })
-        .await;
-    if results.iter().all(|result| result.data.records.is_empty())
-        && let Some((read, position)) = first_withheld(reads, &results)
-    {
-        let retried = read_on_shards(context, std::slice::from_ref(read), bytes_max, |reads, bytes_max, reply| {
-            request(reads, bytes_max, true, None, reply)
-        });
-        results.splice(position..=position, retried.await);
-    }
-    results
-}
-
-/// Returns the first read whose records were withheld, and the position of its result.
-fn first_withheld<'a>(
-    reads: &'a [PartitionRead],
-    results: &[ConsumerReadResult],
-) -> Option<(&'a PartitionRead, usize)> {
-    let withheld = results.iter().enumerate().filter(|(_, result)| result.status == ReadStatus::Withheld);
-    let positions: BTreeMap<_, _> = withheld.map(|(position, result)| (result.data.request_index, position)).collect();
-    reads.iter().find_map(|read| Some((read, *positions.get(&read.request_index)?)))
 }
 
 /// Sends each shard a request for its reads, with an equal share of `bytes_max`, and returns one result per read. The

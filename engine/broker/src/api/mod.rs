@@ -27,6 +27,7 @@ mod describe_topic_partitions;
 mod errors;
 mod fetch;
 mod fetch_screening;
+mod fetch_wait;
 mod find_coordinator;
 mod forward;
 mod groups;
