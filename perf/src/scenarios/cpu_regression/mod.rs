@@ -68,10 +68,12 @@ struct Case {
     figures: &'static [Figure],
 }
 
-const CASES: [Case; 6] = [
+const CASES: [Case; 8] = [
     Case::direct("100-byte requests", "tiny-requests", 1),
     Case::direct("16 KB batches", "default-batches", 1),
+    Case::direct("1 KB batches, 100 partitions", "hundred-partitions", 1),
     Case::direct("1 KB batches, 1000 partitions", "many-partitions", 1),
+    Case::direct("1 KB batches, 4000 partitions", "thousands-of-partitions", 1),
     Case::direct("Tailing consumer", "latency", 1),
     Case::direct("Direct replication", "replicated-default", 2),
     Case { title: "Remote WAL", workload: "follower-backlog", brokers: 2, figures: &[SHARDS, COMBINERS, STORES] },
