@@ -112,11 +112,6 @@ impl LocalCounter {
         add_exclusively(self.cell.get_or_init(|| self.series.0.register(AtomicU64::new(0))), amount);
     }
 
-    /// Returns what has been added through this handle.
-    pub fn local_value(&self) -> u64 {
-        self.cell.get().map_or(0, |cell| cell.load(Ordering::Relaxed))
-    }
-
     /// Returns the total of the series over all handles.
     pub fn value(&self) -> u64 {
         self.series.value()

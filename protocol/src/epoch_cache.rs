@@ -48,6 +48,7 @@ impl EpochCache {
 
     /// Records that `epoch` starts at offset `start`, unless it is already the latest epoch. Returns whether the
     /// checkpoint file needs to be rewritten.
+    #[inline]
     pub fn assign(&mut self, epoch: LeaderEpoch, start: Offset) -> Changed {
         if let Some(latest) = self.entries.last() {
             if latest.epoch == epoch {
@@ -63,6 +64,7 @@ impl EpochCache {
         Changed::Yes
     }
 
+    #[inline]
     pub fn latest(&self) -> Option<EpochEntry> {
         self.entries.last().copied()
     }

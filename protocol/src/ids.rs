@@ -113,12 +113,14 @@ impl MetadataIndex {
 impl Offset {
     /// Returns the offset plus `delta`. Panics on overflow.
     #[must_use]
+    #[inline]
     pub fn advance(self, delta: OffsetDelta) -> Self {
         Self(self.0.checked_add(delta.0).expect("offset overflow"))
     }
 
     /// Returns the offset plus one. Panics on overflow.
     #[must_use]
+    #[inline]
     pub fn next(self) -> Self {
         self.advance(OffsetDelta(1))
     }
@@ -129,6 +131,7 @@ impl Offset {
     }
 
     /// Returns `self - earlier`, or `None` if `earlier` is greater than `self`.
+    #[inline]
     pub fn since(self, earlier: Self) -> Option<OffsetDelta> {
         OffsetDelta::from_wire(self.0.checked_sub(earlier.0)?)
     }

@@ -15,6 +15,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use crate::batch::RawBatch;
 use crate::codec::{Form, Reader, WireError};
 use crate::topic_ref::{Span, TopicEntry, TopicRef, clear_and_shrink, nullable_bytes_span, nullable_span, read_topics};
 
@@ -140,6 +141,7 @@ impl ProduceView {
     }
 
     /// Returns the required acknowledgements, or `None` for an invalid value (`INVALID_REQUIRED_ACKS`).
+    #[inline]
     pub fn acks(&self) -> Option<Acks> {
         Acks::from_wire(self.acks)
     }
@@ -167,11 +169,13 @@ impl ProduceView {
 
 impl<'a> ProduceTopic<'a> {
     /// Returns the topic name or ID, depending on the request version.
+    #[inline]
     pub fn topic(&self) -> TopicRef<'a> {
         self.entry.topic(&self.view.frame)
     }
 
     /// Iterates over the partitions in request order.
+    #[inline]
     pub fn partitions(&self) -> impl ExactSizeIterator<Item = ProducePartition<'a>> + use<'a> {
         let view = self.view;
         view.partitions[self.entry.partitions.clone()]
@@ -191,7 +195,14 @@ impl<'a> ProducePartition<'a> {
         self.entry.records.map_or_else(Bytes::new, |span| span.slice(self.frame))
     }
 
+    /// Returns the records for validation.
+    #[inline]
+    pub fn raw_batch(&self) -> RawBatch<'a> {
+        RawBatch::within(self.frame, self.records_bytes())
+    }
+
     /// Borrows the `records` field. A null field is returned as empty.
+    #[inline]
     pub fn records_bytes(&self) -> &'a [u8] {
         self.entry.records.map_or(&[], |span| &self.frame[span.range()])
     }

@@ -1,7 +1,7 @@
 //! WAL objects and stream checkpoints, as a follower or a recovering leader downloads them.
 
 use bytes::Bytes;
-use sakia_protocol::batch::{Compression, headers};
+use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource, headers};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_remote::FrozenObject;
 use sakia_remote::testing::{identity, joined, key, plan, range, space};
@@ -14,7 +14,12 @@ use sakia_remote::wal::pack::ReadyRange;
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
-        let compressible = ReadyRange { compression, ..range(key(2, 1), 10..13, 2000) };
+        let template = range(key(2, 1), 10..11, 0);
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(NewRecord { value: Some(&[7; 2000]), ..NewRecord::default() });
+        let bytes =
+            builder.build().place(template.base, template.leader_epoch, TimestampSource::FromRecords).to_bytes();
+        let compressible = ReadyRange { compression, crc32c: crc32c::crc32c(&bytes), bytes, ..template };
         let mut plan = plan(vec![range(key(1, 0), 0..2, 10), compressible]);
         compress_plan(&mut plan);
         seeds.push(joined(&FrozenObject::new(&space(), identity(1), plan)).to_vec());

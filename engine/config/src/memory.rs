@@ -76,6 +76,12 @@ impl MemoryConfig {
         self.budget_bytes / 10
     }
 
+    /// Returns the default size of each of a broker's `journals`. Batches stay in the log tails for as long as the
+    /// journal holds them, so a larger one would not make segment writes larger.
+    pub fn default_journal_bytes(&self, journals: usize) -> usize {
+        (self.budget_bytes / 8 / journals.max(1)).clamp(128 << 20, 1 << 30)
+    }
+
     /// Returns the capacities of the local and the tiered read cache of one of `shards`, whose other pools hold
     /// `used_bytes`.
     ///

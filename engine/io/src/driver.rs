@@ -286,6 +286,11 @@ pub trait Driver {
     /// # Errors
     /// Returns the OS error, such as `AddrInUse`, or `AddrNotAvailable` if the address is not one of this machine.
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)>;
+    /// Performs [`Op::WriteBuffered`] at once. Returns `None` if that might block, and it has to be pushed instead.
+    fn try_write_buffered(&mut self, _file: &Handle, _bytes: &[u8], _position: u64) -> Option<io::Result<()>> {
+        None
+    }
+
     /// Implements [`crate::Stream::buffer_in_kernel`].
     fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize;
     /// Returns the resolver that all shards of the process share.

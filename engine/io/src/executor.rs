@@ -137,10 +137,12 @@ impl Remote {
 }
 
 /// Returns the executor of the shard that is running on this thread. Panics outside a shard.
+#[inline]
 pub(crate) fn current() -> Rc<Core> {
     try_current().expect("must be called from a task running on a shard")
 }
 
+#[inline]
 pub(crate) fn try_current() -> Option<Rc<Core>> {
     // The thread-local is no longer accessible while a thread is exiting.
     CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()

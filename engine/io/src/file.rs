@@ -103,6 +103,9 @@ impl File {
     /// # Errors
     /// Returns the OS error, such as `StorageFull`. Any subset of the data may have been written.
     pub async fn write_buffered(&self, bytes: Bytes, position: u64) -> io::Result<()> {
+        if let Some(written) = current().driver(|driver| driver.try_write_buffered(&self.handle, &bytes, position)) {
+            return written;
+        }
         expect_done(submit(Op::WriteBuffered { file: self.handle.clone(), bytes, position }).await)
     }
 

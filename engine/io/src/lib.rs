@@ -79,10 +79,12 @@ pub use linux::{
 };
 pub use log_rate_limiter::LogRateLimiter;
 pub use mailbox::{Closed, Receiver, Sender, TrySendError, mailbox};
-pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer, start_prefault_thread};
+pub use memory::{
+    Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer, prefetch, start_prefault_thread,
+};
 pub use net::{Listener, Stream};
 pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
-pub use poll_monitor::{attribute_stall, maybe_yield, should_yield, take_longest_poll};
+pub use poll_monitor::{attribute_stall, maybe_yield, poll_started_at, should_yield, take_longest_poll};
 pub use preflight::{IoUringError, PreflightError, preflight, write_remedy};
 pub use resolver::{Resolution, Resolver};
 pub use sakia_rate_limiter::{Backoff, RateLimiter};

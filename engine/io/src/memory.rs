@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //! - Bytes below `filled` never change. Only the chunk's single [`ChunkWriter`] writes, and only at or above `filled`.
-//! - The bytes from `filled` to the end of its block are zero, so disk writes are zero-padded.
+//! - A block lease zeroes the bytes from `filled` to the end of its block, so disk writes are zero-padded.
 //! - Memory returns to its arena, on any thread, once the writer, all leases and all in-flight operations have released
 //!   it.
 //! - The kernel writes only into a [`ReadBuffer`], which is not shared until the operation completes.
@@ -18,18 +18,19 @@
 )]
 
 mod prefault;
+pub mod prefetch;
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use usize_cast::{FromUsize, IntoUsize};
 
+use self::prefetch::{Prefetch, prefetch_bytes};
 use crate::limits::{FREE_REGIONS_MAX, MAPPED_BYTES_MIN};
 pub use prefault::start_prefault_thread;
 
@@ -39,6 +40,9 @@ pub const BLOCK: usize = 4096;
 /// Immutable bytes that any thread can share. A lease of chunk memory uses `Bytes::from_owner`, so sockets, disks and
 /// the object store all accept the same type.
 pub type Lease = Bytes;
+
+/// The most that is prefetched of an append. The CPU recognizes a longer one as a stream.
+const PREFETCHED_APPEND_BYTES_MAX: usize = 1280;
 
 const REGION: usize = 2 << 20;
 /// The number of buddy size classes. Class `order` has size `BLOCK << order`, up to one region.
@@ -72,7 +76,7 @@ struct PoolState {
     mapped_bytes: usize,
     /// The number of free regions above which a region is unmapped as soon as it becomes free.
     free_regions_max: usize,
-    /// The lowest number of free regions since the last call to `release_unused`.
+    /// The lowest number of free regions since the last call to `take_unused_bytes`.
     unused_regions: usize,
     /// The number of regions that the prefault thread has yet to deliver, or `None` if the pool does not use it.
     prefaults_pending: Option<usize>,
@@ -85,8 +89,8 @@ impl Arena {
         Self::with_spare(budget_bytes, 0)
     }
 
-    /// Creates an arena that keeps up to `spare_bytes` of freed memory mapped until [`Self::release_unused`] finds it
-    /// unused, so that a load that varies does not fault the same memory in again.
+    /// Creates an arena that keeps up to `spare_bytes` of freed memory mapped until [`Self::release_spare`] is called,
+    /// so that a load that varies does not fault the same memory in again.
     pub fn with_spare(budget_bytes: usize, spare_bytes: usize) -> Arena {
         let state = PoolState {
             in_use: 0,
@@ -120,8 +124,7 @@ impl Arena {
             "chunk length {len} is not a positive multiple of the block size"
         );
         let memory = Memory::from_pool(&self.0, len)?;
-        let chunk = Arc::new(Chunk { memory, filled: AtomicUsize::new(0) });
-        Ok(ChunkWriter { chunk, zeroed: 0, local: PhantomData })
+        Ok(ChunkWriter { span: memory.span, filled: 0, last_append_len: 0, memory: Arc::new(memory) })
     }
 
     /// Returns the number of bytes currently allocated.
@@ -129,14 +132,24 @@ impl Arena {
         self.0.lock().in_use
     }
 
-    /// Returns the spare memory to the OS that has not been needed since the previous call. Returns whether spare memory
-    /// remains.
-    pub fn release_unused(&self) -> bool {
+    /// Returns the number of bytes that are mapped but not allocated, beyond those that every arena keeps.
+    pub fn spare_bytes(&self) -> usize {
+        let state = self.0.lock();
+        (state.mapped_bytes - state.in_use).saturating_sub(FREE_REGIONS_MAX * REGION)
+    }
+
+    /// Returns how much spare memory has not been needed since the previous call.
+    pub fn take_unused_bytes(&self) -> usize {
         let mut state = self.0.lock();
-        let kept = FREE_REGIONS_MAX.max(state.free[ORDERS - 1].len() - state.unused_regions);
-        state.unmap_free_regions_above(kept);
-        state.unused_regions = state.free[ORDERS - 1].len();
-        state.unused_regions > FREE_REGIONS_MAX
+        let free_regions = state.free[ORDERS - 1].len();
+        std::mem::replace(&mut state.unused_regions, free_regions) * REGION
+    }
+
+    /// Returns up to `bytes` of spare memory to the OS.
+    pub fn release_spare(&self, bytes: usize) {
+        let mut state = self.0.lock();
+        let kept = state.free[ORDERS - 1].len().saturating_sub(bytes / REGION);
+        state.unmap_free_regions_above(kept.max(FREE_REGIONS_MAX));
     }
 }
 
@@ -160,7 +173,15 @@ impl Pool {
         if len > self.budget.saturating_sub(state.in_use) {
             return Err(ArenaFull { budget: self.budget, in_use: state.in_use, requested: len });
         }
-        let address = if len > REGION { state.map(len) } else { state.split(order_of(len)) };
+        let address = if len > REGION {
+            // Free regions cannot serve this allocation, and must not take the mappings beyond the budget.
+            let excess_regions = (state.mapped_bytes + len).saturating_sub(self.budget).div_ceil(REGION);
+            let kept = state.free[ORDERS - 1].len().saturating_sub(excess_regions);
+            state.unmap_free_regions_above(kept);
+            state.map(len)
+        } else {
+            state.split(order_of(len))
+        };
         state.in_use += len;
         state.unused_regions = state.unused_regions.min(state.free[ORDERS - 1].len());
         prefault::replenish(self, state);
@@ -212,6 +233,7 @@ impl PoolState {
             // SAFETY: Nothing refers to a free region, and it is no longer in the free list.
             unsafe { self.unmap(spare) };
         }
+        self.unused_regions = self.unused_regions.min(count);
     }
 
     fn map(&mut self, len: usize) -> usize {
@@ -290,15 +312,30 @@ unsafe fn unmap(address: usize, len: usize) {
     assert_eq!(result, 0, "munmap failed");
 }
 
+/// The address and the usable length of an allocation. The length is a multiple of `BLOCK`.
+#[derive(Clone, Copy)]
+struct Span {
+    address: NonNull<u8>,
+    len: usize,
+}
+
+impl Span {
+    /// Returns a pointer to the start of `range`. To use it soundly, the caller must stay within `range` and prevent
+    /// conflicting access.
+    #[inline]
+    fn at(self, range: &Range<usize>) -> *mut u8 {
+        assert!(range.start <= range.end && range.end <= self.len, "{range:?} is out of bounds for {} bytes", self.len);
+        self.address.as_ptr().wrapping_add(range.start)
+    }
+}
+
 /// An aligned, uninitialized allocation. Its owner controls read and write access.
 struct Memory {
-    address: NonNull<u8>,
-    /// The usable length, a multiple of `BLOCK`.
-    len: usize,
+    span: Span,
     pool: Option<Arc<Pool>>,
 }
 
-// SAFETY: This is plain memory with a single owner. The wrappers `Chunk` and `ReadBuffer` control access to its bytes.
+// SAFETY: This is plain memory with a single owner. `ChunkWriter` and `ReadBuffer` control access to its bytes.
 unsafe impl Send for Memory {}
 // SAFETY: A shared `Memory` exposes only its address, and the wrappers control access through that address.
 unsafe impl Sync for Memory {}
@@ -306,7 +343,7 @@ unsafe impl Sync for Memory {}
 impl Memory {
     fn from_pool(pool: &Arc<Pool>, len: usize) -> Result<Memory, ArenaFull> {
         let address = pool.allocate(allocation_size(len))?;
-        Ok(Memory { address, len, pool: Some(Arc::clone(pool)) })
+        Ok(Memory { span: Span { address, len }, pool: Some(Arc::clone(pool)) })
     }
 
     /// Allocates memory outside any budget. Large allocations use `mmap`, so that they return to the OS when dropped.
@@ -320,61 +357,58 @@ impl Memory {
             // SAFETY: The layout has a non-zero size.
             NonNull::new(unsafe { alloc(layout) }).unwrap_or_else(|| handle_alloc_error(layout))
         };
-        Memory { address, len, pool: None }
-    }
-
-    /// Returns a pointer to the start of `range`. To use it soundly, the caller must stay within `range` and prevent
-    /// conflicting access.
-    fn at(&self, range: &Range<usize>) -> *mut u8 {
-        assert!(range.start <= range.end && range.end <= self.len, "{range:?} is out of bounds for {} bytes", self.len);
-        self.address.as_ptr().wrapping_add(range.start)
+        Memory { span: Span { address, len }, pool: None }
     }
 }
 
 impl Drop for Memory {
     fn drop(&mut self) {
+        let Span { address, len } = self.span;
         match &self.pool {
             // SAFETY: `from_pool` allocated this memory with the same size, and `self` is its only owner.
-            Some(pool) => unsafe { pool.release(self.address, allocation_size(self.len)) },
+            Some(pool) => unsafe { pool.release(address, allocation_size(len)) },
             // SAFETY: `unbudgeted` mapped this memory with the same length, and `self` is its only owner.
-            None if self.len >= MAPPED_BYTES_MIN => unsafe {
-                unmap(self.address.as_ptr().expose_provenance(), self.len)
-            },
+            None if len >= MAPPED_BYTES_MIN => unsafe { unmap(address.as_ptr().expose_provenance(), len) },
             None => {
-                let layout = Layout::from_size_align(self.len, BLOCK).expect("layout was valid at allocation");
+                let layout = Layout::from_size_align(len, BLOCK).expect("layout was valid at allocation");
                 // SAFETY: `unbudgeted` allocated this memory with the same layout.
-                unsafe { dealloc(self.address.as_ptr(), layout) }
+                unsafe { dealloc(address.as_ptr(), layout) }
             }
         }
     }
 }
 
-struct Chunk {
-    memory: Memory,
-    /// The number of bytes appended, which only grows. The writer stores it with `Release` ordering, and leases are
-    /// created below it on the writer's thread.
-    filled: AtomicUsize,
-}
-
 /// The single writer of a chunk. It is `!Send`, so it stays on its shard.
 pub struct ChunkWriter {
-    chunk: Arc<Chunk>,
-    /// The bytes from `filled` up to this offset are zero. It is a multiple of `BLOCK`.
-    zeroed: usize,
-    local: PhantomData<*const ()>,
+    memory: Arc<Memory>,
+    /// A copy of the memory's span, so that an append touches no other object. Its pointer makes the type `!Send`.
+    span: Span,
+    /// The number of bytes appended, which only grows.
+    filled: usize,
+    last_append_len: usize,
+}
+
+impl Prefetch for ChunkWriter {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        if depth == 0 {
+            let len = self.last_append_len.min(PREFETCHED_APPEND_BYTES_MAX);
+            prefetch_bytes(self.span.address.as_ptr().wrapping_add(self.filled), len);
+        }
+    }
 }
 
 impl ChunkWriter {
     pub fn capacity(&self) -> usize {
-        self.chunk.memory.len
+        self.span.len
     }
 
     pub fn filled(&self) -> usize {
-        self.chunk.filled.load(Ordering::Relaxed)
+        self.filled
     }
 
     pub fn remaining(&self) -> usize {
-        self.capacity() - self.filled()
+        self.span.len - self.filled
     }
 
     /// Appends `bytes` and returns their range in the chunk. If they do not fit, appends nothing and returns `None`.
@@ -383,6 +417,7 @@ impl ChunkWriter {
     }
 
     /// Like `append`, but appends either all of `parts` or none of them.
+    #[inline]
     pub fn append_parts(&mut self, parts: &[&[u8]]) -> Option<Range<usize>> {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         if len > self.remaining() {
@@ -391,33 +426,23 @@ impl ChunkWriter {
         let start = self.filled();
         let mut end = start;
         for part in parts {
-            let target = self.chunk.memory.at(&(end..end + part.len()));
+            let target = self.span.at(&(end..end + part.len()));
             // SAFETY: The range is in bounds and at or above `filled`, where only the device can be reading. An
             // in-flight write may store a torn copy of these bytes, but the block is written again after this append.
             unsafe { std::ptr::copy_nonoverlapping(part.as_ptr(), target, part.len()) };
             end += part.len();
         }
-        self.zero_rest_of_block(end);
-        self.chunk.filled.store(end, Ordering::Release);
+        self.filled = end;
+        self.last_append_len = len;
         Some(start..end)
     }
 
-    fn zero_rest_of_block(&mut self, end: usize) {
-        let block_end = end.next_multiple_of(BLOCK);
-        if block_end > self.zeroed {
-            let target = self.chunk.memory.at(&(end..block_end));
-            // SAFETY: The range is in bounds and above all filled bytes. No block lease covers it, because block leases
-            // end at or below `zeroed`.
-            unsafe { std::ptr::write_bytes(target, 0, block_end - end) };
-            self.zeroed = block_end;
-        }
-    }
-
     /// Returns the filled bytes.
+    #[inline]
     pub fn as_slice(&self) -> &[u8] {
         let filled = self.filled();
         // SAFETY: The bytes below `filled` are initialized and never change. `self` keeps the memory alive.
-        unsafe { std::slice::from_raw_parts(self.chunk.memory.at(&(0..filled)), filled) }
+        unsafe { std::slice::from_raw_parts(self.span.at(&(0..filled)), filled) }
     }
 
     /// Returns a zero-copy view of filled bytes. The lease keeps the chunk's memory alive.
@@ -426,7 +451,7 @@ impl ChunkWriter {
         if range.is_empty() {
             return Lease::new();
         }
-        Bytes::from_owner(LeaseOwner { chunk: Arc::clone(&self.chunk), range })
+        Bytes::from_owner(LeaseOwner { memory: Arc::clone(&self.memory), range })
     }
 
     /// Returns the whole blocks that cover `range`, for a disk write. The last block is padded with zeros, or with
@@ -434,30 +459,28 @@ impl ChunkWriter {
     pub fn blocks(&self, range: Range<usize>) -> BlockLease {
         assert!(range.start < range.end && range.end <= self.filled(), "{range:?} is empty or not filled yet");
         let cover = range.start - range.start % BLOCK..range.end.next_multiple_of(BLOCK);
-        assert!(cover.end <= self.zeroed, "leased blocks must be zero-padded");
-        BlockLease { chunk: Arc::clone(&self.chunk), range: cover, local: PhantomData }
+        let padding = self.filled.min(cover.end)..cover.end;
+        // SAFETY: The range is in bounds and at or above `filled`, where only the device can be reading.
+        unsafe { std::ptr::write_bytes(self.span.at(&padding), 0, padding.len()) };
+        BlockLease { memory: Arc::clone(&self.memory), range: cover, local: PhantomData }
     }
 
     /// Returns whether a lease, block lease or in-flight operation still references the chunk.
     pub fn is_shared(&self) -> bool {
-        Arc::strong_count(&self.chunk) > 1
+        Arc::strong_count(&self.memory) > 1
     }
 }
 
 /// The owner behind a [`Lease`] of chunk memory.
 struct LeaseOwner {
-    chunk: Arc<Chunk>,
+    memory: Arc<Memory>,
     range: Range<usize>,
 }
 
 impl AsRef<[u8]> for LeaseOwner {
     fn as_ref(&self) -> &[u8] {
-        debug_assert!(
-            self.range.end <= self.chunk.filled.load(Ordering::Acquire),
-            "lease extends beyond the filled bytes"
-        );
-        let start = self.chunk.memory.at(&self.range);
-        // SAFETY: The range was below `filled` when the lease was created, so it is initialized and immutable. `chunk`
+        let start = self.memory.span.at(&self.range);
+        // SAFETY: The range was below `filled` when the lease was created, so it is initialized and immutable. `memory`
         // keeps the memory alive.
         unsafe { std::slice::from_raw_parts(start, self.range.len()) }
     }
@@ -467,7 +490,7 @@ impl AsRef<[u8]> for LeaseOwner {
 ///
 /// It does not dereference to a slice, because the writer may still append to the last block. It is `!Send`.
 pub struct BlockLease {
-    chunk: Arc<Chunk>,
+    memory: Arc<Memory>,
     range: Range<usize>,
     local: PhantomData<*const ()>,
 }
@@ -489,7 +512,7 @@ impl BlockLease {
 
     /// Copies the current contents. The simulated driver uses this in place of a device read.
     pub fn copy_now(&self) -> Vec<u8> {
-        let start = self.chunk.memory.at(&self.range);
+        let start = self.memory.span.at(&self.range);
         // SAFETY: The range is in bounds and initialized (filled, or zeroed to the end of the block). No append can run
         // concurrently, because the writer and the block lease are confined to one thread.
         unsafe { std::slice::from_raw_parts(start, self.range.len()) }.to_vec()
@@ -497,14 +520,14 @@ impl BlockLease {
 
     /// Returns the start address to pass to the kernel.
     pub(crate) fn address(&self) -> *const u8 {
-        self.chunk.memory.at(&self.range)
+        self.memory.span.at(&self.range)
     }
 
     /// Removes the last block from the lease and returns a copy of it in a bounce buffer. Devices that require stable
     /// writes need this, because they checksum data while it is in flight.
     pub(crate) fn take_last_block(&mut self, arena: &Arena) -> ReadBuffer {
         let last = BlockLease {
-            chunk: Arc::clone(&self.chunk),
+            memory: Arc::clone(&self.memory),
             range: self.range.end - BLOCK..self.range.end,
             local: PhantomData,
         };
@@ -552,11 +575,11 @@ impl ReadBuffer {
 
     /// Returns how many bytes the buffer counts against an arena's budget.
     pub fn allocated_bytes(&self) -> usize {
-        allocation_size(self.memory.len)
+        allocation_size(self.memory.span.len)
     }
 
     pub fn capacity(&self) -> usize {
-        self.memory.len
+        self.memory.span.len
     }
 
     pub fn filled(&self) -> usize {
@@ -565,7 +588,7 @@ impl ReadBuffer {
 
     /// Appends `bytes`, as the simulated driver does in place of a device. Panics if they do not fit.
     pub fn put(&mut self, bytes: &[u8]) {
-        let target = self.memory.at(&(self.filled..self.filled + bytes.len()));
+        let target = self.memory.span.at(&(self.filled..self.filled + bytes.len()));
         // SAFETY: The range is in bounds, and this buffer owns its memory exclusively.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), target, bytes.len()) };
         self.filled += bytes.len();
@@ -578,12 +601,12 @@ impl ReadBuffer {
 
     /// Returns a pointer to the `capacity() - filled()` unfilled bytes, for the kernel to write.
     pub(crate) fn spare(&mut self) -> *mut u8 {
-        self.memory.at(&(self.filled..self.memory.len))
+        self.memory.span.at(&(self.filled..self.memory.span.len))
     }
 
     /// Returns a pointer to the filled bytes, for the kernel to read.
     pub(crate) fn address(&self) -> *const u8 {
-        self.memory.at(&(0..self.filled))
+        self.memory.span.at(&(0..self.filled))
     }
 
     /// Marks `count` more bytes as filled.
@@ -591,14 +614,14 @@ impl ReadBuffer {
     /// # Safety
     /// The kernel must have written `count` bytes at `spare()`.
     pub(crate) unsafe fn advance(&mut self, count: usize) {
-        assert!(count <= self.memory.len - self.filled, "read count exceeds the buffer's spare capacity");
+        assert!(count <= self.memory.span.len - self.filled, "read count exceeds the buffer's spare capacity");
         self.filled += count;
     }
 }
 
 impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
-        let start = self.memory.at(&(0..self.filled));
+        let start = self.memory.span.at(&(0..self.filled));
         // SAFETY: `put` or the kernel initialized these bytes. Both need `&mut self`, so neither can write during this
         // borrow.
         unsafe { std::slice::from_raw_parts(start, self.filled) }

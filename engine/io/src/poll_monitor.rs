@@ -86,6 +86,13 @@ impl PollMonitor {
     }
 }
 
+/// Returns the time at which the current poll began. Unlike [`now`](crate::now), it reads no clock, and it is normally
+/// less than a time slice behind. Use it to date the items of a loop.
+#[inline]
+pub fn poll_started_at() -> Instant {
+    current().polls.poll_started_at.get()
+}
+
 /// Returns whether the current task has used up its time slice. It costs one reading of the clock.
 ///
 /// A loop that holds a borrow uses this to decide when to release it and call [`yield_to_io`].

@@ -28,6 +28,7 @@ struct Shared {
 }
 
 impl DiskFullFlag {
+    #[inline]
     pub fn is_raised(&self) -> bool {
         self.0.is_raised.load(Ordering::Acquire)
     }

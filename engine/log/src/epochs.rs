@@ -1,5 +1,6 @@
 //! The leader epochs of a log.
 
+use sakia_io::prefetch::{Prefetch, prefetch_leaf};
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
@@ -9,6 +10,15 @@ pub(crate) struct LeaderEpochs {
     pub(crate) cache: EpochCache,
     /// The epoch in which this broker leads. It may have no records yet.
     pub(crate) leading: Option<LeaderEpoch>,
+}
+
+impl Prefetch for LeaderEpochs {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        if let Some(latest) = self.cache.entries().last() {
+            prefetch_leaf(latest, depth);
+        }
+    }
 }
 
 impl LeaderEpochs {

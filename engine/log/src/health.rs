@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 
+use sakia_io::prefetch::{Prefetch, prefetch_leaf};
 use sakia_io::sync::local_mutex::BroadcastNotify;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 
@@ -42,6 +43,16 @@ pub(crate) struct LogHealth {
     pub(crate) changed: BroadcastNotify,
     listener: OnceCell<Weak<dyn LogListener>>,
     disk_full: DiskFullFlag,
+}
+
+impl Prefetch for LogHealth {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        // Every journal entry has the name of the topic.
+        if let Some(first_byte) = self.id.topic.as_bytes().first() {
+            prefetch_leaf(first_byte, depth);
+        }
+    }
 }
 
 impl LogHealth {

@@ -10,10 +10,6 @@ pub const TAIL_CHUNK_BYTES_MIN: usize = 8 * 1024;
 /// one chunk, and larger writes would be no more efficient.
 pub const TAIL_CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
-/// The most memory per shard for chunks that are already in their segments, from which readers that lag slightly are
-/// served. The cache also takes at most a quarter of the tail memory. Evicted records are read from disk.
-pub const RECENT_CHUNKS_BYTES_MAX: usize = 64 * 1024 * 1024;
-
 /// The number of files into which a journal is divided. While all of them are needed, appends bypass the journal.
 pub const JOURNAL_FILES_MAX: usize = 16;
 
@@ -23,7 +19,11 @@ pub const JOURNAL_FILES_BEFORE_WRITE_BEHIND: usize = 12;
 /// How long a journal keeps the batches that were written to it, apart from the time to write their segments.
 pub const JOURNAL_PURGE_INTERVAL: std::time::Duration = std::time::Duration::from_mins(1);
 
-/// The size at which a journal record takes no further logs. Those go into the next record.
+/// The size at which a group commit takes no further logs. Those go into the next one. The group's batches and the
+/// state of its logs are then still in the CPU's cache when they are written and when the commit completes.
+pub const JOURNAL_GROUP_BYTES: usize = 96 * 1024;
+
+/// The size up to which the batches of a log that needs syncs go into one journal record, and of a write of a replay.
 pub const JOURNAL_RECORD_BYTES: usize = 1024 * 1024;
 
 /// The number of uncommitted bytes from which a log bypasses the journal. Copying more would cost more CPU time than a

@@ -278,10 +278,10 @@ pub enum Response {
 
 /// The priority at which a fetch response is sent.
 pub enum SendPriority {
-    /// The records come from the tail, and latency matters.
+    /// The records are the newest ones, and latency matters.
     Normal,
-    /// The records come from local segments, so the consumer is catching up. The shard sends one chunk of all such
-    /// responses between two checks for I/O, which delays other requests equally however many consumers are behind.
+    /// The consumer is catching up. The shard sends one chunk of all such responses
+    /// between two checks for I/O, which delays other requests equally however many consumers are behind.
     /// They take turns at the shard's semaphore, which has one permit.
     Background(Rc<Semaphore>),
     /// The records come from tiered storage, and only throughput matters. They are sent in small chunks, and the
@@ -583,12 +583,17 @@ async fn read_and_write(
         poll_fn(|cx| {
             // The reader must be polled first, because it does not wake the writer.
             let read = reader.as_mut().poll(cx);
-            connection.attribute_stall();
+            if connection.is_starting.get() {
+                connection.attribute_stall();
+            }
             if let Poll::Ready(Err(end)) = read {
                 return Poll::Ready(Either::Left(end));
             }
+            let has_requests = !connection.in_flight.borrow().is_empty();
             let written = writer.as_mut().poll(cx);
-            connection.attribute_stall();
+            if has_requests {
+                connection.attribute_stall();
+            }
             if let Poll::Ready(reason) = written {
                 return Poll::Ready(Either::Right(reason));
             }
@@ -664,6 +669,7 @@ async fn read_requests<H: RequestHandler>(
         connection.in_flight.borrow_mut().push_back(pending);
         connection.in_flight_bytes.set(connection.in_flight_bytes.get() + bytes);
         if should_yield() {
+            connection.attribute_stall();
             yield_now().await;
         }
     }

@@ -85,13 +85,18 @@ const LENGTH_MIN: i32 = 14;
 /// The unvalidated `records` field of one partition in a Produce request.
 #[derive(Debug, Clone, Copy)]
 pub struct RawBatch<'a> {
-    bytes: &'a Bytes,
+    /// The buffer of which `bytes` is a part.
+    buffer: &'a Bytes,
+    bytes: &'a [u8],
 }
 
 impl<'a> RawBatch<'a> {
-    /// Wraps the `records` field of one partition. Pass empty bytes for a null field.
     pub fn new(bytes: &'a Bytes) -> Self {
-        Self { bytes }
+        Self { buffer: bytes, bytes }
+    }
+
+    pub(crate) fn within(buffer: &'a Bytes, bytes: &'a [u8]) -> Self {
+        Self { buffer, bytes }
     }
 
     /// Runs the checks that Kafka's `ProduceRequest` makes before it looks up the partition: the field must contain
@@ -124,9 +129,10 @@ impl<'a> RawBatch<'a> {
                 "produce request must not contain more than one record batch per partition",
             ));
         }
-        let too_short = || BatchError::corrupt(format!("batch of {end} bytes is smaller than a batch header"));
-        let header = *self.bytes[..end].first_chunk().ok_or_else(too_short)?;
-        Ok(FramedBatch { bytes: self.bytes.slice(..end), header })
+        if end < HEADER_LEN {
+            return Err(BatchError::corrupt(format!("batch of {end} bytes is smaller than a batch header")));
+        }
+        Ok(FramedBatch { bytes: self.buffer.slice_ref(&self.bytes[..end]) })
     }
 }
 
@@ -134,7 +140,6 @@ impl<'a> RawBatch<'a> {
 #[derive(Debug, Clone)]
 pub struct FramedBatch {
     bytes: Bytes,
-    header: [u8; HEADER_LEN],
 }
 
 #[derive(Debug)]
@@ -146,6 +151,11 @@ pub enum ValidatedBatch {
 }
 
 impl FramedBatch {
+    #[inline]
+    fn header(&self) -> &[u8; HEADER_LEN] {
+        self.bytes.first_chunk().expect("a framed batch has a complete header")
+    }
+
     /// Validates the batch for a topic that keeps the producer's codec, and converts it if necessary.
     ///
     /// # Errors
@@ -158,8 +168,9 @@ impl FramedBatch {
     }
 
     /// Returns whether the records are compressed, or have an unknown codec.
+    #[inline]
     pub fn is_compressed(&self) -> bool {
-        Attributes::from_bits(read_i16(&self.header, at::ATTRIBUTES)).compression() != Some(Compression::None)
+        Attributes::from_bits(read_i16(self.header(), at::ATTRIBUTES)).compression() != Some(Compression::None)
     }
 
     /// Runs the remaining checks on a client batch, in the same order as Kafka's log. `target` is the topic's codec, or
@@ -168,6 +179,7 @@ impl FramedBatch {
     /// # Errors
     /// A [`BatchError`] with Kafka's error code for the first check that fails. Errors in individual records are
     /// collected in [`BatchError::records`].
+    #[inline]
     pub fn validate(
         self,
         limits: &CheckLimits,
@@ -197,7 +209,8 @@ impl FramedBatch {
         target: Option<CompressionLevel>,
         buffer: Option<&mut DecompressionBuffer>,
     ) -> Result<ValidatedBatch, BatchError> {
-        let Self { bytes, header } = &self;
+        let bytes = &self.bytes;
+        let header = self.header();
         let base_offset = read_i64(header, at::BASE_OFFSET);
         if base_offset != 0 {
             return Err(BatchError::invalid(format!(

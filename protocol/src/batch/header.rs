@@ -228,11 +228,13 @@ impl BatchHeader {
         self.attributes.compression().expect("parsing rejects unknown codecs")
     }
 
+    #[inline]
     pub fn last_offset(&self) -> Offset {
         self.base_offset.advance(self.last_offset_delta)
     }
 
     /// Returns the first offset after the batch.
+    #[inline]
     pub fn next_offset(&self) -> Offset {
         self.last_offset().next()
     }
@@ -244,6 +246,7 @@ impl BatchHeader {
     }
 
     /// Encodes the header. The `crc` field is written as is and not recomputed.
+    #[inline]
     pub fn encode(&self) -> [u8; HEADER_LEN] {
         let length = i32::try_from(self.len - LENGTH_END).expect("batch must be smaller than 2 GiB");
         let producer = self.producer;

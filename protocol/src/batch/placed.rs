@@ -63,6 +63,7 @@ impl CheckedBatch {
 
     /// Returns the size of the batch in bytes, including the header.
     #[expect(clippy::len_without_is_empty, reason = "a batch is never empty")]
+    #[inline]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -94,10 +95,11 @@ impl CheckedBatch {
     }
 
     /// Returns the batch as it will be stored, with base offset `base` and leader epoch `epoch`.
+    #[inline]
     pub fn place(&self, base: Offset, epoch: LeaderEpoch, time: TimestampSource) -> PlacedBatch<'_> {
         let mut header = BatchHeader { base_offset: base, leader_epoch: Some(epoch), ..self.header };
         let body = &self.bytes[HEADER_LEN..];
-        let original = &self.bytes[CRC_START..HEADER_LEN];
+        let original = &self.bytes.first_chunk::<HEADER_LEN>().expect("a batch has a header")[CRC_START..];
         let (timestamp_type, max_timestamp_ms) = match time {
             TimestampSource::FromRecords => (TimestampType::CreateTime, self.max_timestamp_ms),
             TimestampSource::AppendedAt(now_ms) => (TimestampType::LogAppendTime, now_ms),

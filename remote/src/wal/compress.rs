@@ -91,7 +91,14 @@ mod tests {
             range(key(2, 0), 0..1, 100),
             range(key(3, 0), 7..9, BODY),
         ];
-        ranges[..3].iter_mut().for_each(|range| range.compression = codec);
+        for range in &mut ranges[..3] {
+            let mut bytes = range.bytes.to_vec();
+            let batch_crc = crc32c::crc32c(&bytes[21..]);
+            bytes[17..21].copy_from_slice(&batch_crc.to_be_bytes());
+            range.crc32c = crc32c::crc32c(&bytes);
+            range.bytes = bytes.into();
+            range.compression = codec;
+        }
         let mut plan = plan(ranges);
         let raw = plan.slices.iter().map(|slice| slice.parts.concat()).collect();
         assert!(needs_compression(&plan));
@@ -129,6 +136,17 @@ mod tests {
                 "byte {position}"
             );
         }
+    }
+
+    #[test]
+    fn rejects_compressed_slice_whose_batch_has_a_wrong_checksum() {
+        let mut unchecked = range(key(1, 0), 0..2, BODY);
+        unchecked.compression = Compression::Lz4;
+        let mut plan = plan(vec![unchecked]);
+        compress_plan(&mut plan);
+        let object = FrozenObject::new(&space(), identity(1), plan);
+        let opened = open_object(&ReferencedObject::whole(object.reference()), &joined(&object));
+        assert!(matches!(opened, Err(GetError::Decompression { index: 0, .. })), "{opened:?}");
     }
 
     #[test]

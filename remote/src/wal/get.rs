@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use sakia_protocol::batch::{Compression, crc};
+use sakia_protocol::batch::{Compression, ScanEnd, crc, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use smallvec::SmallVec;
 use usize_cast::{FromUsize, IntoUsize};
@@ -257,6 +257,12 @@ pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<Sli
         key,
         reason: error.to_string(),
     })?;
+    // The checksum of a compressed slice says nothing about those of its batches, on which the journal relies.
+    if header.codec != Compression::None
+        && let end @ ScanEnd::Crc { .. } = scan(&bytes).finish()
+    {
+        return Err(GetError::Decompression { index, key, reason: end.to_string() });
+    }
     batches::validate(&bytes, header.base, header.next, header.leader_epoch).map_err(|reason| GetError::Batches {
         index,
         key,

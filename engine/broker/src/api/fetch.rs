@@ -258,7 +258,7 @@ async fn handle_consumer_fetch(
     }
     let priority = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
         SendPriority::Throttled(context.remote_read_throttle.clone())
-    } else if results.iter().any(|result| result.is_cold) {
+    } else if results.iter().any(|result| result.is_catching_up) {
         SendPriority::Background(context.catch_up_turn.clone())
     } else {
         SendPriority::Normal

@@ -19,7 +19,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use sakia_config::internal_topics::is_marked_internal;
 use sakia_io::{OneshotReceiver, maybe_yield, oneshot};
 use sakia_log::AppendOrigin;
@@ -112,34 +111,36 @@ impl PendingProduce {
         }
     }
 
-    fn set_outcome(&mut self, request_index: usize, mut outcome: Result<ProduceAck, PartitionError>) {
-        if let Err(error) = &mut outcome {
-            let leader = error.current_leader.and_then(|current| current.leader_id);
-            self.leaders.extend(leader.filter(|id| !self.leaders.contains(id)));
-            if self.error_detail_bytes >= ERROR_DETAIL_BYTES_MAX {
-                error.message = None;
-                error.record_errors = Vec::new();
-            }
-            let messages = error.record_errors.iter().map(|(_, message)| message).chain([&error.message]);
-            self.error_detail_bytes += messages.flatten().map(String::len).sum::<usize>();
+    fn set_ack(&mut self, request_index: usize, ack: ProduceAck) {
+        if self.acks == Acks::All {
+            self.path = self.path.max(ack.path);
         }
         let entry = self.entry_mut(request_index);
-        *entry = partition_response(entry.index, outcome);
+        entry.error_code = ErrorCode::None.code();
+        entry.base_offset = ack.base_offset.get();
+        entry.log_append_time_ms = ack.log_append_time_ms.unwrap_or(-1);
+        entry.log_start_offset = ack.log_start_offset.get();
     }
 
-    /// Sets the outcome of a batch that got as far as the checks of the partition and its log.
-    fn set_append_outcome(
-        &mut self,
-        request_index: usize,
-        key: TopicIdPartition,
-        outcome: Result<ProduceAck, PartitionError>,
-    ) {
-        match &outcome {
-            Ok(ack) if self.acks == Acks::All => self.path = self.path.max(ack.path),
-            Err(error) if reports_log_start(error.code) => self.needs_log_start.push((request_index, key)),
-            Ok(_) | Err(_) => {}
+    fn set_error(&mut self, request_index: usize, mut error: PartitionError) {
+        let leader = error.current_leader.and_then(|current| current.leader_id);
+        self.leaders.extend(leader.filter(|id| !self.leaders.contains(id)));
+        if self.error_detail_bytes >= ERROR_DETAIL_BYTES_MAX {
+            error.message = None;
+            error.record_errors = Vec::new();
         }
-        self.set_outcome(request_index, outcome);
+        let messages = error.record_errors.iter().map(|(_, message)| message).chain([&error.message]);
+        self.error_detail_bytes += messages.flatten().map(String::len).sum::<usize>();
+        let entry = self.entry_mut(request_index);
+        *entry = error_response(entry.index, error);
+    }
+
+    /// Sets the error of a batch that got as far as the checks of the partition and its log.
+    fn set_append_error(&mut self, request_index: usize, key: TopicIdPartition, error: PartitionError) {
+        if reports_log_start(error.code) {
+            self.needs_log_start.push((request_index, key));
+        }
+        self.set_error(request_index, error);
     }
 
     fn entry_mut(&mut self, request_index: usize) -> &mut PartitionProduceResponse {
@@ -157,7 +158,7 @@ impl PendingProduce {
         self.error_detail_bytes = 0;
         for request_index in 0..entries {
             pace(request_index).await;
-            self.set_outcome(request_index, Err(error.clone()));
+            self.set_error(request_index, error.clone());
         }
     }
 }
@@ -403,21 +404,21 @@ async fn dispatch_batches(
                 validator.record_unknown_cost();
             }
             validator.maybe_yield().await;
-            let not_leader = Err(PartitionError::code(ErrorCode::NotLeaderOrFollower));
+            let not_leader = PartitionError::code(ErrorCode::NotLeaderOrFollower);
             let entries = &mut pending.topics.last_mut().expect("the topic was just added").partition_responses;
-            entries.push(partition_response(partition.index(), not_leader));
+            entries.push(error_response(partition.index(), not_leader));
             if let Some(code) = pending.relayed.as_ref().and_then(|relayed| relayed.error(request_index)) {
-                pending.set_outcome(request_index, Err(PartitionError::code(code)));
+                pending.set_error(request_index, PartitionError::code(code));
                 continue;
             }
             let admitted = target.as_ref().map_err(Clone::clone).and_then(|target| {
-                Ok((target, target.admit(context, partition.index(), &partition.records(), verification.as_ref())?))
+                Ok((target, target.admit(context, partition.index(), partition.raw_batch(), verification.as_ref())?))
             });
             let (target, (key, batch, txn_origin)) = match admitted {
                 Ok(admitted) => admitted,
                 Err(error) => {
                     validator.record_unknown_cost();
-                    pending.set_outcome(request_index, Err(error));
+                    pending.set_error(request_index, error);
                     continue;
                 }
             };
@@ -434,7 +435,7 @@ async fn dispatch_batches(
                 }
                 Err(error) => {
                     let error = target.partition_error(context, &key).unwrap_or_else(|| reject(context, &key, error));
-                    pending.set_append_outcome(request_index, key, Err(error));
+                    pending.set_append_error(request_index, key, error);
                 }
             }
         }
@@ -496,13 +497,13 @@ impl TargetTopic {
         &self,
         context: &ApiContext,
         index: i32,
-        records: &Bytes,
+        records: RawBatch<'_>,
         verification: Option<&ProduceVerification>,
     ) -> Result<(TopicIdPartition, FramedBatch, Option<AppendOrigin>), PartitionError> {
         let partition = PartitionIndex::from_wire(index).filter(|partition| partition.index() < self.partition_count);
         let partition = partition.ok_or_else(|| PartitionError::code(ErrorCode::UnknownTopicOrPartition))?;
         let key = TopicIdPartition { topic_id: self.topic_id, partition };
-        let batch = RawBatch::new(records).framed(self.version).map_err(|error| reject(context, &key, error))?;
+        let batch = records.framed(self.version).map_err(|error| reject(context, &key, error))?;
         let txn_origin = verification.map(|verification| verification.origin(&key)).transpose()?;
         if self.acks.is_none() {
             return Err(PartitionError::code(ErrorCode::InvalidRequiredAcks));
@@ -606,7 +607,10 @@ async fn await_response(
         for result in results.unwrap_or_default() {
             pace(count).await;
             count += 1;
-            pending.set_append_outcome(result.request_index, result.key, result.outcome);
+            match result.outcome {
+                Ok(ack) => pending.set_ack(result.request_index, ack),
+                Err(error) => pending.set_append_error(result.request_index, result.key, error),
+            }
         }
     }
     if let Some(mut relayed) = pending.relayed.take() {
@@ -640,30 +644,21 @@ async fn await_response(
     respond_with(request, body).await
 }
 
-fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -> PartitionProduceResponse {
+#[inline]
+fn error_response(index: i32, error: PartitionError) -> PartitionProduceResponse {
     let record_error =
         |(batch_index, batch_index_error_message)| BatchIndexAndErrorMessage { batch_index, batch_index_error_message };
-    match outcome {
-        Ok(ack) => PartitionProduceResponse {
-            index,
-            error_code: ErrorCode::None.code(),
-            base_offset: ack.base_offset.get(),
-            log_append_time_ms: ack.log_append_time_ms.unwrap_or(-1),
-            log_start_offset: ack.log_start_offset.get(),
-            ..PartitionProduceResponse::default()
-        },
-        Err(error) => PartitionProduceResponse {
-            index,
-            error_code: error.code.code(),
-            base_offset: -1,
-            log_append_time_ms: -1,
-            log_start_offset: -1,
-            record_errors: error.record_errors.into_iter().map(record_error).collect(),
-            error_message: error.message,
-            current_leader: LeaderIdAndEpoch {
-                leader_id: BrokerId::to_wire(error.current_leader.and_then(|current| current.leader_id)),
-                leader_epoch: LeaderEpoch::to_wire(error.current_leader.map(|current| current.leader_epoch)),
-            },
+    PartitionProduceResponse {
+        index,
+        error_code: error.code.code(),
+        base_offset: -1,
+        log_append_time_ms: -1,
+        log_start_offset: -1,
+        record_errors: error.record_errors.into_iter().map(record_error).collect(),
+        error_message: error.message,
+        current_leader: LeaderIdAndEpoch {
+            leader_id: BrokerId::to_wire(error.current_leader.and_then(|current| current.leader_id)),
+            leader_epoch: LeaderEpoch::to_wire(error.current_leader.map(|current| current.leader_epoch)),
         },
     }
 }

@@ -277,7 +277,8 @@ impl Shard {
         let cached_bytes = context.read_cache.in_use() + self.tiered.as_ref().map_or(0, |tiered| tiered.cached_bytes());
         // One shard may hold all producer state of the broker, so every shard gives way to it.
         let own_bytes = total_bytes.saturating_sub(cached_bytes + context.producer_memory.in_use());
-        let used_bytes = own_bytes + context.producer_memory.in_use_by_broker() / shards;
+        let used_bytes =
+            own_bytes + context.tail_memory.spare_bytes() + context.producer_memory.in_use_by_broker() / shards;
         let memory = &self.replicas.config.memory;
         let [local_bytes, tiered_bytes] = memory.cache_capacities(shards, used_bytes, self.tiered.is_some());
         context.read_cache.set_capacity(local_bytes);

@@ -33,7 +33,8 @@ declare_metrics! {
         /// The highest number of messages that waited in the shard's mailbox during the last second.
         mailbox_peak: Gauges = metric("sakia_shard_mailbox_peak_messages").labels(&["shard"]),
         /// Memory that the shard uses in each pool: `tail`, `producer_state`, `fetch_sessions`, `read_cache`,
-        /// `tiered_cache`, `wal_index`, `requests`, `handlers` and `responses`.
+        /// `tiered_cache`, `wal_index`, `requests`, `handlers` and `responses`. `tail` includes a cache of recent
+        /// records, so it is normally three quarters full on a busy broker.
         memory: Gauges = metric("sakia_shard_memory_bytes").labels(&["shard", "pool"]),
     }
 }

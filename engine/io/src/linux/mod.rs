@@ -25,7 +25,7 @@ mod thread_pool;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -144,22 +144,19 @@ impl<B: Backend> LinuxDriver<B> {
         blocking_pool::submit_file_call(&self.inbox, id, pool, call);
     }
 
-    /// Returns the result of the write, unless it was left to the pool.
-    fn write_buffered(&self, id: OpId, fd: BorrowedFd<'_>, bytes: Bytes, position: u64) -> Option<io::Result<()>> {
-        let now = monotonic_now().as_duration();
-        if self.buffered_writer.should_offload(now)
-            && let Ok(fd) = fd.try_clone_to_owned()
-        {
-            let writer = self.buffered_writer.clone();
-            let write = move || {
-                // The time in the pool's queue says nothing about the kernel, so it does not count.
-                let now = monotonic_now().as_duration();
-                BlockingResult::Done(writer.write(&fd.into(), &bytes, position, now))
-            };
-            blocking_pool::submit_write(&self.inbox, id, write);
-            return None;
+    /// Passes a buffered write to the pool. Without a spare descriptor for that, it writes on this thread.
+    fn offload_buffered_write(&mut self, id: OpId, file: &Handle, bytes: Bytes, position: u64) {
+        let writer = self.buffered_writer.clone();
+        // The time in the pool's queue says nothing about the kernel, so it does not count.
+        let write = move |file: &std::fs::File| writer.write(file, &bytes, position, monotonic_now().as_duration());
+        let fd = self.opened(file).fd.as_fd();
+        match fd.try_clone_to_owned() {
+            Ok(fd) => blocking_pool::submit_write(&self.inbox, id, move || BlockingResult::Done(write(&fd.into()))),
+            Err(_) => {
+                let written = sys::with_file(fd, write);
+                self.finish(id, Outcome::Done(written));
+            }
         }
-        Some(sys::with_file(fd, |file| self.buffered_writer.write(file, &bytes, position, now)))
     }
 
     fn is_cancelled(&self, id: OpId) -> bool {
@@ -334,11 +331,7 @@ impl<B: Backend> Driver for LinuxDriver<B> {
                 let source = WriteBuffers::new(blocks, bounce);
                 self.backend.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
             }
-            Op::WriteBuffered { file, bytes, position } => {
-                if let Some(written) = self.write_buffered(id, self.opened(&file).fd.as_fd(), bytes, position) {
-                    self.finish(id, Outcome::Done(written));
-                }
-            }
+            Op::WriteBuffered { file, bytes, position } => self.offload_buffered_write(id, &file, bytes, position),
             Op::Sync { file } => self.backend.start(id, Job::Sync { fd: self.fd(&file), _handle: file }),
             Op::Allocate { file, len } => {
                 self.backend.start(id, Job::Allocate { fd: self.fd(&file), _handle: file, len })
@@ -390,6 +383,12 @@ impl<B: Backend> Driver for LinuxDriver<B> {
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)> {
         let (socket, address) = socket::listening_socket(address, B::SOCKET_FLAGS)?;
         Ok((self.register_fd(socket, FdKind::Socket), address))
+    }
+
+    fn try_write_buffered(&mut self, file: &Handle, bytes: &[u8], position: u64) -> Option<io::Result<()>> {
+        let now = monotonic_now().as_duration();
+        let write = |file: &std::fs::File| self.buffered_writer.write(file, bytes, position, now);
+        (!self.buffered_writer.should_offload(now)).then(|| sys::with_file(self.opened(file).fd.as_fd(), write))
     }
 
     fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize {
@@ -533,11 +532,12 @@ mod tests {
         let path = std::env::temp_dir().join(format!("sakia-buffered-write-{}", std::process::id()));
         let file = std::fs::File::create(&path).unwrap();
         let mut driver = LinuxDriver::<ring::Ring>::new().unwrap();
-        let id = OpId::new(0, 1);
-        driver.write_buffered(id, file.as_fd(), "on the shard".into(), 0).unwrap().unwrap();
+        let core = crate::executor::Core::new(String::new(), Box::new(LinuxDriver::<epoll::Epoll>::new().unwrap()));
+        let file = Handle::new(driver.register_fd(file.into(), FdKind::File { stable_writes: false }), &core);
+        driver.try_write_buffered(&file, b"on the shard", 0).unwrap().unwrap();
         driver.buffered_writer.record(Duration::ZERO, Duration::MAX / 2);
-        assert!(driver.write_buffered(id, file.as_fd(), "pool!".into(), 7).is_none());
-        drop(file);
+        assert!(driver.try_write_buffered(&file, b"pool!", 7).is_none());
+        driver.push(OpId::new(0, 1), Op::WriteBuffered { file, bytes: "pool!".into(), position: 7 });
         let mut completions = Vec::new();
         let limit = driver.now() + Duration::from_secs(20);
         while completions.is_empty() && driver.now() < limit {

@@ -132,7 +132,7 @@ fn read_buffers_beyond_budget_allocate_outside_arena() {
     let arena = Arena::new(BLOCK);
     for len in [2 * BLOCK, MAPPED_BYTES_MIN - BLOCK, MAPPED_BYTES_MIN, 3 * MAPPED_BYTES_MIN] {
         let mut read = ReadBuffer::new(&arena, len);
-        assert_eq!((read.capacity(), read.memory.address.as_ptr().addr() % BLOCK), (len, 0));
+        assert_eq!((read.capacity(), read.memory.span.address.as_ptr().addr() % BLOCK), (len, 0));
         read.put(&vec![7; len]);
         let bytes = read.freeze();
         let tail = bytes.slice(len - 1..);
@@ -146,11 +146,23 @@ fn spare_regions_are_reused_and_released_once_they_stay_unused() {
     let arena = Arena::with_spare(100 * REGION, 30 * REGION);
     let use_regions = |count| drop((0..count).map(|_| arena.chunk(REGION).unwrap()).collect::<Vec<_>>());
     let mapped = || arena.0.lock().regions.len();
+    let release_unused = || {
+        arena.release_spare(arena.take_unused_bytes());
+        (arena.spare_bytes() > 0, mapped())
+    };
     use_regions(40);
-    assert_eq!((arena.release_unused(), mapped()), (true, 30));
+    assert_eq!(release_unused(), (true, 30));
     use_regions(20);
-    assert_eq!((arena.release_unused(), mapped()), (true, 20));
-    assert_eq!((arena.release_unused(), mapped()), (false, FREE_REGIONS_MAX));
+    assert_eq!(release_unused(), (true, 20));
+    assert_eq!(release_unused(), (false, FREE_REGIONS_MAX));
+}
+
+#[test]
+fn large_chunk_replaces_spare_regions_at_the_budget() {
+    let arena = Arena::with_spare(20 * REGION, 20 * REGION);
+    drop((0..18).map(|_| arena.chunk(REGION).unwrap()).collect::<Vec<_>>());
+    let _large = arena.chunk(15 * REGION).unwrap();
+    assert_eq!(arena.0.lock().mapped_bytes, 20 * REGION);
 }
 
 #[test]

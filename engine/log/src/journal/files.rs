@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use sakia_io::File;
 
-use crate::limits::{JOURNAL_FILES_BEFORE_WRITE_BEHIND, JOURNAL_FILES_MAX};
+use crate::limits::{JOURNAL_FILES_BEFORE_WRITE_BEHIND, JOURNAL_FILES_MAX, TAIL_CHUNK_BYTES_MAX};
 use crate::tail::JournalPin;
 
 pub(super) struct LiveFile {
@@ -108,6 +108,9 @@ impl JournalFiles {
 
     /// Frees the oldest files that no log needs any more. If many remain, the logs that pin the oldest ones are asked
     /// to write their segments, so that a file is free by the time it is needed. So are those that pin a stale file.
+    ///
+    /// They are also asked once the later full files hold a whole chunk for each of them. Waiting longer would not make
+    /// the writes of busy logs larger, and a single slow log would make the journal grow to its full size.
     pub(super) fn reclaim(&mut self) {
         while self.live.len() > 1 {
             let pins = &mut self.live[0].pins;
@@ -120,8 +123,11 @@ impl JournalFiles {
         let overdue = self.live.len().saturating_sub(JOURNAL_FILES_BEFORE_WRITE_BEHIND);
         // The pins of the current file are not final.
         let finished = self.live.len().saturating_sub(1);
-        for (position, file) in self.live.iter_mut().enumerate().take(finished) {
-            if (position < overdue || file.is_stale) && !std::mem::replace(&mut file.has_requested_writes, true) {
+        let mut later_bytes = 0;
+        for (position, file) in self.live.iter_mut().enumerate().take(finished).rev() {
+            let is_due = position < overdue || file.is_stale || later_bytes >= file.pins.len() * TAIL_CHUNK_BYTES_MAX;
+            later_bytes += file.end;
+            if is_due && !std::mem::replace(&mut file.has_requested_writes, true) {
                 file.pins.iter().for_each(JournalPin::request_release);
             }
         }

@@ -11,7 +11,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_io::BLOCK;
-use sakia_protocol::batch::crc::crc32c;
+use sakia_protocol::batch::crc::{self, crc32c};
+use sakia_protocol::batch::{BatchHeader, slice_crc};
 use sakia_protocol::binary::{Cursor, DecodeError};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 
@@ -21,6 +22,9 @@ pub(super) const VERSION: u8 = 0;
 const HEADER_BYTES: usize = 33;
 const CRC_START: usize = 8;
 const CRC_END: usize = 12;
+
+/// The size of a batch from which it is faster to derive its part of a record's checksum from its own than to read it.
+const DERIVED_CRC_BYTES_MIN: usize = 4096;
 
 /// Identifies the journal of one shard in one log directory, for the lifetime of one process.
 ///
@@ -70,6 +74,9 @@ pub(crate) struct Entry<'a> {
 #[derive(Default)]
 pub(crate) struct RecordBuilder {
     buffer: BytesMut,
+    /// The checksum of the record's entries up to the position `summed_end` in the buffer.
+    entries_crc: u32,
+    summed_end: usize,
 }
 
 impl RecordBuilder {
@@ -89,7 +96,19 @@ impl RecordBuilder {
         buffer.put_u8(u8::try_from(entry.topic.len()).expect("a topic name has at most 249 bytes"));
         buffer.put_u32(u32::try_from(entry.batches.len()).expect("an entry is smaller than a segment"));
         buffer.put_slice(entry.topic.as_bytes());
-        buffer.put_slice(entry.batches);
+        if entry.batches.len() >= DERIVED_CRC_BYTES_MIN
+            && BatchHeader::parse(entry.batches).is_ok_and(|first| first.len >= DERIVED_CRC_BYTES_MIN)
+            && let Ok(batches_crc) = slice_crc(entry.batches)
+        {
+            self.entries_crc = crc::combine(self.sum_entries(), batches_crc, entry.batches.len());
+            self.summed_end = self.buffer.len() + entry.batches.len();
+        }
+        self.buffer.put_slice(entry.batches);
+    }
+
+    /// Returns the checksum of everything in the buffer after the header.
+    fn sum_entries(&self) -> u32 {
+        crc::append(self.entries_crc, &self.buffer[self.summed_end..])
     }
 
     /// Completes the record and begins the next one. Returns the bytes to write at `position`, and the record's size.
@@ -98,7 +117,7 @@ impl RecordBuilder {
     /// overwrite them. To write only a part of an evicted page, the kernel would first read it, which stalls the shard.
     pub(super) fn finish(&mut self, header: RecordHeader, position: usize) -> (Bytes, usize) {
         self.reserve_header();
-        self.complete_header(0, header);
+        self.complete_header(0, header, self.sum_entries());
         self.take(position)
     }
 
@@ -111,15 +130,15 @@ impl RecordBuilder {
         position: usize,
     ) -> (Bytes, usize) {
         self.reserve_header();
-        self.complete_header(0, header);
+        self.complete_header(0, header, self.sum_entries());
         let seal_start = self.buffer.len();
         self.buffer.put_bytes(0, HEADER_BYTES);
-        self.complete_header(seal_start, RecordHeader { sequence: seal_sequence, ..header });
+        self.complete_header(seal_start, RecordHeader { sequence: seal_sequence, ..header }, crc32c(&[]));
         self.take(position)
     }
 
     /// Fills in the header of the record that extends from `start` to the end of the buffer.
-    fn complete_header(&mut self, start: usize, header: RecordHeader) {
+    fn complete_header(&mut self, start: usize, header: RecordHeader, entries_crc: u32) {
         let record = &mut self.buffer[start..];
         let length = u32::try_from(record.len() - HEADER_BYTES).expect("a record is smaller than a segment");
         let mut fields = &mut record[..HEADER_BYTES];
@@ -129,7 +148,7 @@ impl RecordBuilder {
         fields.put_u32(length);
         fields.put_u64(header.sequence);
         fields.put_u64(header.first_live);
-        let crc = crc32c(&record[CRC_END..]);
+        let crc = crc::combine(crc32c(&record[CRC_END..HEADER_BYTES]), entries_crc, record.len() - HEADER_BYTES);
         record[CRC_START..CRC_END].copy_from_slice(&crc.to_be_bytes());
     }
 
@@ -147,6 +166,8 @@ impl RecordBuilder {
             // remaining capacity is what makes `BytesMut` do so.
             let _ = self.buffer.try_reclaim(self.buffer.capacity() + 1);
             self.buffer.put_bytes(0, HEADER_BYTES);
+            self.entries_crc = crc32c(&[]);
+            self.summed_end = HEADER_BYTES;
         }
     }
 }
@@ -226,7 +247,8 @@ fn decode_entry<'a>(input: &mut Cursor<'a>) -> Result<Entry<'a>, DecodeError> {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::{PartitionIndex, Uuid};
+    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
+    use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, Uuid};
 
     use super::*;
 
@@ -273,6 +295,29 @@ mod tests {
         assert_eq!(records[0].header, RecordHeader { journal: JOURNAL, sequence: 5, first_live: 2 });
         assert_eq!(records[0].entries().unwrap(), entries);
         assert_eq!((records.len(), records[1].entries().unwrap().len()), (2, 0));
+    }
+
+    #[test]
+    fn checksum_that_is_derived_from_the_batches_equals_that_of_their_bytes() {
+        let batch = |base, value_len| {
+            let mut builder = BatchBuilder::new(Compression::None);
+            builder.push(NewRecord { value: Some(&vec![7; value_len]), ..NewRecord::default() });
+            builder
+                .build()
+                .place(Offset::new(base), LeaderEpoch::new(0), TimestampSource::FromRecords)
+                .to_bytes()
+                .to_vec()
+        };
+        let large = batch(0, DERIVED_CRC_BYTES_MIN);
+        let several = [batch(1, 5000), batch(2, 1), batch(3, 70_000)].concat();
+        assert!(slice_crc(&large).is_ok() && slice_crc(&several).is_ok());
+        let small = batch(4, 10);
+        let mut builder = RecordBuilder::default();
+        for contents in [vec![&large], vec![&small, &several, &large, &small], vec![], vec![&small]] {
+            contents.iter().for_each(|batches| builder.add(&entry(batches)));
+            let header = RecordHeader { journal: JOURNAL, sequence: 5, first_live: 2 };
+            assert_eq!(sequences(builder.finish_with_seal(header, 6, 0).0.to_vec()), [5, 6]);
+        }
     }
 
     #[test]

@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{File, OpenOptions, TaskPriority, fs, now, random_u64, sleep, spawn};
+use sakia_io::{File, OpenOptions, TaskPriority, fs, now, random_u64, should_yield, sleep, spawn, yield_now};
 use sakia_protocol::ids::TopicIdPartition;
 use usize_cast::FromUsize;
 
@@ -46,7 +46,7 @@ pub use fence::JournalRegistry;
 pub(crate) use format::{Entry, RecordBuilder};
 pub(crate) use replay::{RECORDS_LOST_FILE, check_versions, replay};
 
-use crate::limits::{JOURNAL_BYPASS_BYTES, JOURNAL_FILES_MAX, JOURNAL_RECORD_BYTES};
+use crate::limits::{JOURNAL_BYPASS_BYTES, JOURNAL_FILES_MAX, JOURNAL_GROUP_BYTES, JOURNAL_RECORD_BYTES};
 use crate::log_dir::delete_journal_dir;
 use crate::metrics::LogMetrics;
 use crate::tail::{Commit, JournalPin, LogWriter, WriteQueue};
@@ -194,7 +194,7 @@ impl Journal {
             while self.queued.borrow().is_empty() {
                 self.has_queued.wait().await;
             }
-            let _write_guard = self.write_lock.lock().await;
+            let write_guard = self.write_lock.lock().await;
             match self.commit_group(&mut record, &mut group).await {
                 Ok(()) => group.drain(..).for_each(Commit::on_journaled),
                 Err(error) => {
@@ -202,6 +202,10 @@ impl Journal {
                     let logs = group.drain(..).map(Commit::into_log).chain(queued.iter().filter_map(Weak::upgrade));
                     self.fail("write", error, logs);
                 }
+            }
+            drop(write_guard);
+            if !self.queued.borrow().is_empty() && should_yield() {
+                yield_now().await;
             }
         }
     }
@@ -232,7 +236,7 @@ impl Journal {
     fn collect_group(&self, record: &mut RecordBuilder, group: &mut Vec<Commit>) {
         let mut files = self.files.borrow_mut();
         let current = files.current().expect("the journal has space");
-        let limit = JOURNAL_RECORD_BYTES.min(self.file_bytes - current.end);
+        let limit = JOURNAL_GROUP_BYTES.min(self.file_bytes - current.end);
         while record.len() < limit {
             let Some(log) = self.queued.borrow_mut().pop_front() else { return };
             if let Some(commit) = log.upgrade().and_then(|log| log.begin_commit(record)) {

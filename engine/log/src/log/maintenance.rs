@@ -110,6 +110,7 @@ impl Log {
 
     /// Returns the time from which [`Self::flush_if_due`] flushes the log. Returns `None` if `flush.ms` is not set, if
     /// all written records are synced, and if the log is closed or offline.
+    #[inline]
     pub fn flush_deadline(&self) -> Option<Instant> {
         self.0.flusher.deadline(self.written_offset())
     }

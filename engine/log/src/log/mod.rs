@@ -54,8 +54,9 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::prefetch::{Prefetch, prefetch_leaf};
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Task, maybe_yield, now, wall_clock_ms};
+use sakia_io::{Task, maybe_yield, poll_started_at, wall_clock_ms};
 use sakia_protocol::batch::{
     BatchHeader, BatchProducer, CheckedBatch, HEADER_LEN, RecordsError, StoredBatch, TimestampSource, TimestampType,
 };
@@ -72,7 +73,7 @@ use crate::cleaner::{CleanableRange, CleanerState};
 use crate::epochs::LeaderEpochs;
 use crate::files::create_dir_durably;
 use crate::health::{LogHealth, LogId};
-use crate::limits::PRODUCERS_PER_LOG_MAX;
+use crate::limits::{PRODUCERS_PER_LOG_MAX, TAIL_CHUNKS_UNWRITTEN_MAX};
 use crate::producers::aborted::TxnIndexes;
 use crate::producers::replay::producers_at;
 use crate::producers::{
@@ -126,6 +127,25 @@ struct Parts {
     reader: Rc<LogReader>,
     /// The loading of the indexes of aborted transactions.
     txn_indexes: Rc<TxnIndexes>,
+}
+
+/// Covers what an append, its commit and a read of the newest batches touch.
+impl Prefetch for Log {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.0.prefetch(depth);
+    }
+}
+
+impl Prefetch for Parts {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.health.prefetch(depth);
+        prefetch_leaf(&*self.flusher, depth);
+        self.epochs.prefetch(depth);
+        self.store.prefetch(depth);
+        self.writer.prefetch(depth);
+    }
 }
 
 /// What a log shares with other logs of its shard.
@@ -311,6 +331,7 @@ impl Log {
     // Offsets and segments
 
     /// Returns the first offset that clients may read.
+    #[inline]
     pub fn log_start_offset(&self) -> Offset {
         self.0.store.segments().log_start_offset()
     }
@@ -328,12 +349,14 @@ impl Log {
     }
 
     /// Returns the offset after the last appended record, including records that are not yet written (R1).
+    #[inline]
     pub fn log_end_offset(&self) -> Offset {
         self.0.store.segments().log_end_offset()
     }
 
     /// Returns the offset after the last record that survives a process crash, because it is in the journal or in its
     /// segment. Only records below it may be served, acknowledged or reported to other replicas (R1).
+    #[inline]
     pub fn written_offset(&self) -> Offset {
         self.0.writer.written_offset()
     }
@@ -487,7 +510,7 @@ impl Log {
         assert!(leading.is_none_or(|leading| leading == epoch), "leader must append in the epoch that it began");
         let base = self.log_end_offset();
         let placed = batch.place(base, epoch, time);
-        let context = AppendContext { now_ms, now: now(), is_replicated: false };
+        let context = AppendContext { now_ms, now: poll_started_at(), is_replicated: false };
         let appended = self.append(placed.header(), placed.header_bytes(), placed.body(), context);
         self.0.writer.on_appended();
         appended.map_err(AppendError::Busy)?;
@@ -505,8 +528,10 @@ impl Log {
         self.0.health.check_open()?;
         let before = self.log_end_offset();
         check_continues(before, self.latest_epoch(), batches, gap_policy)?;
-        self.0.epochs.borrow_mut().leading = None;
-        let context = AppendContext { now_ms: wall_clock_ms(), now: now(), is_replicated: true };
+        if self.0.epochs.borrow_mut().leading.take().is_some() {
+            self.0.writer.has_consumers.set(false);
+        }
+        let context = AppendContext { now_ms: wall_clock_ms(), now: poll_started_at(), is_replicated: true };
         let appended = walk(batches).try_for_each(|batch| self.append(&batch.header, batch.head, batch.body, context));
         self.0.writer.on_appended();
         match appended {
@@ -622,6 +647,9 @@ impl Log {
         bytes_max: usize,
         at_least_one: AtLeastOne,
     ) -> Result<LogRead, LogError> {
+        if reader == ReaderKind::Consumer {
+            self.0.writer.has_consumers.set(true);
+        }
         self.0.reader.read(Some(reader), ReadBounds { from, below, bytes_max, at_least_one }).await
     }
 
@@ -655,13 +683,18 @@ impl Log {
     /// Starts the disk reads that a consumer's [`Self::read_cached`] with these arguments will need, so that the disk
     /// can work on several partitions of a fetch at once. This is only a hint, and errors are left to the read.
     #[must_use = "dropping the task cancels the prefetch"]
-    pub fn prefetch(&self, from: Offset, bytes_max: usize) -> Option<Task<()>> {
-        self.0.reader.prefetch(from, bytes_max)
+    pub fn read_ahead(&self, from: Offset, bytes_max: usize) -> Option<Task<()>> {
+        self.0.reader.read_ahead(from, bytes_max)
     }
 
     /// Returns whether a read from this offset would start in a segment file rather than in the tail.
     pub fn is_cold(&self, from: Offset) -> bool {
         self.0.reader.is_cold(from)
+    }
+
+    /// Returns whether a reader at this offset is further behind than the disk may be, although it reads from the tail.
+    pub fn is_far_back_in_tail(&self, from: Offset) -> bool {
+        self.0.writer.count_chunks_after(from) > TAIL_CHUNKS_UNWRITTEN_MAX
     }
 
     /// Leases in-memory batches of one leader epoch, starting at the batch boundary `from`, up to `bytes_max` but at
@@ -848,6 +881,7 @@ impl Log {
     ///
     /// # Panics
     /// Panics if the origin is a marker but the batch is not.
+    #[inline]
     pub fn check_origin(
         &self,
         batch: &CheckedBatch,
@@ -859,12 +893,14 @@ impl Log {
 
     /// Returns the offset below which every transaction has a marker below `high_watermark`, except for transactions
     /// whose first records were deleted. The result does not exceed `high_watermark`.
+    #[inline]
     pub fn last_stable_offset(&self, high_watermark: Offset) -> Offset {
         let first_unstable = self.0.producers.borrow().first_unstable_offset(high_watermark);
         first_unstable.map_or(high_watermark, |first| first.max(self.log_start_offset()).min(high_watermark))
     }
 
     /// Forgets the ended transactions whose markers are below the high watermark.
+    #[inline]
     pub fn on_high_watermark(&self, high_watermark: Offset) {
         self.0.producers.borrow_mut().on_high_watermark(high_watermark);
     }

@@ -53,6 +53,7 @@ impl ProducerStateManager {
         Self { state, unreplicated: VecDeque::new(), last_expiration_offset: end, recorded_expiration: None }
     }
 
+    #[inline]
     pub(crate) fn check_origin(
         &self,
         batch: &CheckedBatch,
@@ -100,8 +101,9 @@ impl ProducerStateManager {
         unreplicated.map(|(first, _)| *first).or_else(|| self.state.first_open_transaction())
     }
 
+    #[inline]
     pub(crate) fn on_high_watermark(&mut self, high_watermark: Offset) {
-        self.unreplicated.drain(..self.count_markers_below(high_watermark));
+        while self.unreplicated.pop_front_if(|(_, marker)| *marker < high_watermark).is_some() {}
     }
 
     /// Continues with `state` at offset `end`, and forgets the transactions whose markers are not below `retained_end`.

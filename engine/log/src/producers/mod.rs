@@ -381,6 +381,7 @@ impl ProducerState {
     }
 
     /// Returns the first offset of the oldest open transaction, which is an upper bound for the last stable offset.
+    #[inline]
     pub fn first_open_transaction(&self) -> Option<Offset> {
         self.open.keys().next().copied()
     }

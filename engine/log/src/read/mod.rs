@@ -161,7 +161,7 @@ impl LogReader {
     }
 
     /// Starts the disk reads for a consumer. If the segment has to be opened first, that happens in the returned task.
-    pub(crate) fn prefetch(self: &Rc<Self>, from: Offset, bytes_max: usize) -> Option<Task<()>> {
+    pub(crate) fn read_ahead(self: &Rc<Self>, from: Offset, bytes_max: usize) -> Option<Task<()>> {
         let version = {
             let segments = self.store.segments();
             if !self.store.health.is_open() || from < segments.local_log_start_offset() || !self.is_cold(from) {

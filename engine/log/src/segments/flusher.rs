@@ -69,6 +69,7 @@ impl LogFlusher {
     }
 
     /// Returns the time at which `flush.ms` requires a sync of the records below `written_offset`, if it does.
+    #[inline]
     pub(crate) fn deadline(&self, written_offset: Offset) -> Option<Instant> {
         let age = self.flush_age.get()?;
         let Durability { synced, synced_at, .. } = self.durability();

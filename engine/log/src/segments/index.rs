@@ -11,6 +11,7 @@
 //! o)` means that no batch up to the one ending at `o` has a timestamp above `t`. Offsets are strictly increasing, and
 //! positions and timestamps never decrease.
 
+use sakia_io::prefetch::{Prefetch, prefetch_next_slot};
 use sakia_protocol::binary::{Binary, Cursor};
 use sakia_protocol::ids::Offset;
 use usize_cast::IntoUsize;
@@ -107,6 +108,14 @@ pub struct SegmentIndex {
     max_timestamp: Option<MaxTimestamp>,
 }
 
+impl Prefetch for SegmentIndex {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        prefetch_next_slot(&self.offsets, depth);
+        prefetch_next_slot(&self.times, depth);
+    }
+}
+
 impl SegmentIndex {
     pub fn new(base: Offset) -> Self {
         Self { base, offsets: Vec::new(), times: Vec::new(), bytes_since_entry: 0, max_timestamp: None }
@@ -130,6 +139,7 @@ impl SegmentIndex {
 
     /// Indexes the next batch. As in Kafka, an entry is added once more than the index interval has been appended since
     /// the previous entry.
+    #[inline]
     pub fn add_with(&mut self, batch: IndexedBatch, config: IndexConfig) {
         if batch.max_timestamp_ms >= 0 && self.max_timestamp.is_none_or(|max| batch.max_timestamp_ms > max.timestamp_ms)
         {

@@ -25,6 +25,7 @@ use std::collections::{VecDeque, vec_deque};
 use std::ops::{Index, Range};
 
 use sakia_io::Instant;
+use sakia_io::prefetch::{Prefetch, prefetch_target};
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::ids::Offset;
 
@@ -99,6 +100,13 @@ impl Index<usize> for LogSegments {
 
     fn index(&self, index: usize) -> &Segment {
         &self.list[index]
+    }
+}
+
+impl Prefetch for LogSegments {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        prefetch_target(self.active(), depth);
     }
 }
 

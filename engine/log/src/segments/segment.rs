@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use sakia_io::prefetch::Prefetch;
 use sakia_io::{BLOCK, File};
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::ids::Offset;
@@ -120,6 +121,13 @@ pub(crate) struct Segment<F = File> {
     /// The time (ms) of the last append. After a restart, it is the modification time of the file.
     pub(crate) modified_ms: i64,
     pub(crate) file: Option<F>,
+}
+
+impl Prefetch for Segment {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.index.prefetch(depth);
+    }
 }
 
 impl<F> Segment<F> {

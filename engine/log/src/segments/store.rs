@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::prefetch::Prefetch;
 use sakia_io::sync::local_mutex::{LocalMutex, LocalMutexGuard};
 use sakia_io::{File, LogRateLimiter, OpenOptions, TaskPriority, fs, now, spawn};
 use sakia_protocol::batch::HEADER_LEN;
@@ -41,7 +42,14 @@ pub(crate) struct SegmentStore {
     pub(crate) is_active_segment_untouched: Cell<bool>,
     open_files: Rc<OpenFiles>,
     sync_micros: sakia_metrics::Histogram,
-    corruption_log_limiter: LogRateLimiter<(Offset, u32)>,
+    corruption_log_limiter: Box<LogRateLimiter<(Offset, u32)>>,
+}
+
+impl Prefetch for SegmentStore {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.segments.prefetch(depth);
+    }
 }
 
 impl SegmentStore {
@@ -55,10 +63,11 @@ impl SegmentStore {
             is_active_segment_untouched: Cell::new(false),
             open_files: resources.open_files.clone(),
             sync_micros: resources.journal.metrics.sync_micros.clone(),
-            corruption_log_limiter: corruption_log_limiter(),
+            corruption_log_limiter: Box::new(corruption_log_limiter()),
         }
     }
 
+    #[inline]
     pub(crate) fn segments(&self) -> Ref<'_, LogSegments> {
         self.segments.borrow()
     }

@@ -1,7 +1,8 @@
 //! The memory that the tails of a shard's logs share.
 //!
 //! A chunk is needed until it has been written to its segment. It then stays in a cache of recent batches, from which
-//! all readers that lag slightly are served. The cache evicts the chunk that was written first.
+//! readers are served without a copy. The cache has whatever memory the other chunks leave, and evicts the chunk that
+//! was written first.
 //!
 //! A log that holds chunks or open files is *active*. A sweep visits only the active logs. It writes the last chunk of
 //! a log that has gone quiet, and later releases everything that the log holds.
@@ -11,22 +12,28 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use sakia_io::{Arena, ArenaFull, ChunkWriter, Instant, TaskPriority, now, sleep, spawn};
+use sakia_io::{Arena, ArenaFull, ChunkWriter, Instant, TaskPriority, now, poll_started_at, sleep, spawn};
 use sakia_protocol::ids::Offset;
+use usize_cast::FromUsize;
 
-use crate::limits::RECENT_CHUNKS_BYTES_MAX;
+use crate::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN};
 
 /// How often the active logs are visited. A log without appends for this long writes its last chunk.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A log or finalized segment that has not been used for this long releases its memory and files.
+/// A log or finalized segment that has not been used for this long closes its files. A log also releases its memory,
+/// once the cache has evicted its chunks.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Up to this much freed memory stays mapped, so that a load that pauses or varies does not stall on page faults.
-const SPARE_BYTES_MAX: usize = 2 * RECENT_CHUNKS_BYTES_MAX;
+/// How long a chunk stays in the cache at most.
+const CACHE_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Spare memory that is not needed for this long is returned to the OS.
-const SPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Spare memory that is not needed for this long is returned to the OS. In a virtual machine, mapping memory can cost
+/// more CPU time than filling it with records, so a load that pauses must not have to repeat that.
+const SPARE_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// The most memory that one sweep returns to the OS, because the shard does nothing else meanwhile.
+const RELEASED_BYTES_PER_SWEEP: usize = 64 << 20;
 
 /// How often exhausted memory is checked again. Leases are dropped on other threads, without a notification.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(2);
@@ -58,7 +65,7 @@ pub struct TailMemory {
     is_sweeping: Cell<bool>,
     /// The cached chunks, oldest first. An entry may outlive its chunk.
     cached: RefCell<VecDeque<CachedChunk>>,
-    cached_bytes: Cell<usize>,
+    allocated_bytes: Cell<u64>,
     last_reclaim: Cell<Option<Instant>>,
 }
 
@@ -66,20 +73,20 @@ struct CachedChunk {
     log: Weak<dyn MemoryUser>,
     /// The offset after the chunk's last batch.
     next: Offset,
-    bytes: usize,
+    cached_at: Instant,
 }
 
 impl TailMemory {
     pub fn new(capacity_bytes: usize) -> Self {
         Self {
-            arena: Arena::with_spare(capacity_bytes, SPARE_BYTES_MAX).prefaulted(),
+            arena: Arena::with_spare(capacity_bytes, capacity_bytes).prefaulted(),
             overflow: Arena::new(usize::MAX),
             capacity_bytes,
             available_bytes: Cell::new(capacity_bytes),
             active: RefCell::default(),
             is_sweeping: Cell::new(false),
             cached: RefCell::default(),
-            cached_bytes: Cell::new(0),
+            allocated_bytes: Cell::new(0),
             last_reclaim: Cell::new(None),
         }
     }
@@ -87,6 +94,34 @@ impl TailMemory {
     /// Returns the number of bytes in use, including chunks that only leases keep alive.
     pub fn in_use(&self) -> usize {
         self.arena.in_use()
+    }
+
+    /// Returns the freed memory that has not been returned to the OS.
+    pub fn spare_bytes(&self) -> usize {
+        self.arena.spare_bytes()
+    }
+
+    /// Returns the total size of all chunks that have ever been allocated.
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        self.allocated_bytes.get()
+    }
+
+    /// Returns the size of the chunk that follows a full one of `len` bytes, which was allocated when
+    /// [`Self::allocated_bytes`] was `allocated_before`.
+    ///
+    /// A chunk should fill while all logs together fill between an eighth and half of the memory. Each log thus has a
+    /// share of the memory that matches its share of the traffic, and writes are as large as the memory allows.
+    pub(super) fn next_chunk_len(&self, len: usize, allocated_before: u64) -> usize {
+        let allocated_meanwhile = self.allocated_bytes() - allocated_before;
+        let available_bytes = u64::from_usize(self.available_bytes.get());
+        let next = if allocated_meanwhile < available_bytes / 8 {
+            len * 2
+        } else if allocated_meanwhile > available_bytes / 2 {
+            len / 2
+        } else {
+            len
+        };
+        next.clamp(TAIL_CHUNK_BYTES_MIN, TAIL_CHUNK_BYTES_MAX)
     }
 
     /// Leaves `percent` of the capacity unused from now on, and evicts cached chunks accordingly.
@@ -104,7 +139,7 @@ impl TailMemory {
         if in_use + len > available_bytes && len <= available_bytes / 4 {
             return Err(ArenaFull { budget: self.capacity_bytes, in_use, requested: len });
         }
-        self.arena.chunk(len)
+        self.arena.chunk(len).inspect(|_| self.allocated_bytes.update(|bytes| bytes + u64::from_usize(len)))
     }
 
     /// Allocates a chunk outside the capacity, unless the previous one is still in use.
@@ -112,7 +147,11 @@ impl TailMemory {
     /// A leader with more memory per shard accepts batches that would rarely or never fit here. Followers must still
     /// append them.
     pub(super) fn overflow_chunk(&self, len: usize) -> Option<ChunkWriter> {
-        if self.overflow.in_use() > 0 { None } else { self.overflow.chunk(len).ok() }
+        if self.is_overflow_in_use() { None } else { self.overflow.chunk(len).ok() }
+    }
+
+    pub(super) fn is_overflow_in_use(&self) -> bool {
+        self.overflow.in_use() > 0
     }
 
     /// Returns whether memory is scarce, in which case chunks shrink and the cache gives way.
@@ -121,21 +160,19 @@ impl TailMemory {
     }
 
     /// Adds a full chunk to the cache after it has been written to its segment.
-    pub(super) fn cache(&self, log: Weak<dyn MemoryUser>, next: Offset, bytes: usize) {
-        self.cached.borrow_mut().push_back(CachedChunk { log, next, bytes });
-        self.cached_bytes.set(self.cached_bytes.get() + bytes);
+    pub(super) fn cache(&self, log: Weak<dyn MemoryUser>, next: Offset) {
+        self.cached.borrow_mut().push_back(CachedChunk { log, next, cached_at: poll_started_at() });
         self.trim_cache();
     }
 
-    fn trim_cache(&self) {
-        let limit = RECENT_CHUNKS_BYTES_MAX.min(self.available_bytes.get() / 4);
-        while (self.cached_bytes.get() > limit || self.is_under_pressure()) && self.evict_oldest() {}
+    /// Evicts chunks until memory is no longer scarce. No tail may be borrowed.
+    pub(super) fn trim_cache(&self) {
+        while self.is_under_pressure() && self.evict_oldest() {}
     }
 
     /// Returns `false` if the cache is empty.
     fn evict_oldest(&self) -> bool {
         let Some(oldest) = self.cached.borrow_mut().pop_front() else { return false };
-        self.cached_bytes.set(self.cached_bytes.get() - oldest.bytes);
         if let Some(log) = oldest.log.upgrade() {
             log.evict_below(oldest.next);
         }
@@ -166,17 +203,26 @@ impl TailMemory {
     }
 
     async fn run_sweep_loop(self: Rc<Self>) {
-        let mut last_release = now();
+        let mut period_start = now();
+        let mut unused_bytes = 0_usize;
         loop {
             sleep(SWEEP_INTERVAL).await;
             let now = now();
+            while self.cached.borrow().front().is_some_and(|oldest| now - oldest.cached_at >= CACHE_TIMEOUT) {
+                self.evict_oldest();
+            }
             self.active.borrow_mut().retain(|log| log.upgrade().is_some_and(|log| log.sweep(now)));
-            if now - last_release >= SPARE_TIMEOUT {
-                last_release = now;
-                if !self.arena.release_unused() && self.active.borrow().is_empty() {
+            if now - period_start >= SPARE_TIMEOUT {
+                if self.spare_bytes() == 0 && self.active.borrow().is_empty() && self.cached.borrow().is_empty() {
                     break;
                 }
+                period_start = now;
+                unused_bytes = self.arena.take_unused_bytes();
             }
+            let lent_bytes = (self.in_use() + self.spare_bytes()).saturating_sub(self.available_bytes.get());
+            let released_bytes = unused_bytes.max(lent_bytes).min(RELEASED_BYTES_PER_SWEEP);
+            self.arena.release_spare(released_bytes);
+            unused_bytes = unused_bytes.saturating_sub(released_bytes);
         }
         self.is_sweeping.set(false);
     }
@@ -196,10 +242,14 @@ impl Activity {
     }
 
     /// Registers the log for the sweep, because it holds a chunk or a file.
+    #[inline]
     pub(crate) fn mark_active(&self) {
-        if self.since.get().is_some() {
-            return;
+        if self.since.get().is_none() {
+            self.register();
         }
+    }
+
+    fn register(&self) {
         self.since.set(Some(now()));
         self.memory.active.borrow_mut().push_back(self.user.get().expect("the writer is attached").clone());
         if !self.memory.is_sweeping.replace(true) {
@@ -210,6 +260,8 @@ impl Activity {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use sakia_io::sim::World;
 
     use super::*;
@@ -217,13 +269,13 @@ mod tests {
     /// A log that is idle at every sweep.
     #[derive(Default)]
     struct IdleLog {
-        evicted_below: Cell<Offset>,
+        chunks: RefCell<BTreeMap<Offset, ChunkWriter>>,
         sweeps: Cell<usize>,
     }
 
     impl MemoryUser for IdleLog {
         fn evict_below(&self, offset: Offset) {
-            self.evicted_below.set(offset);
+            self.chunks.borrow_mut().retain(|next, _| *next > offset);
         }
 
         fn give_up_tail(self: Rc<Self>) {}
@@ -234,20 +286,39 @@ mod tests {
         }
     }
 
+    fn run(test: impl Future<Output = ()> + 'static) {
+        let world = World::new(1);
+        world.block_on(&world.machine("broker"), Duration::from_hours(1), test).unwrap();
+    }
+
     #[test]
-    fn cache_evicts_the_oldest_chunk_of_any_log_beyond_a_quarter_of_the_capacity() {
-        let memory = TailMemory::new(8 << 20);
-        let logs: [Rc<IdleLog>; 2] = Default::default();
-        let cache = |log: usize, next| {
-            memory.cache(Rc::<IdleLog>::downgrade(&logs[log]), Offset::new(next), 1 << 20);
-            logs.each_ref().map(|log| log.evicted_below.get().get())
+    fn cache_evicts_the_oldest_chunk_of_any_log_once_memory_is_scarce() {
+        run(async {
+            let memory = TailMemory::new(4 << 20);
+            let logs: [Rc<IdleLog>; 2] = Default::default();
+            let cached = || logs.each_ref().map(|log| Vec::from_iter(log.chunks.borrow().keys().map(|it| it.get())));
+            for (log, next) in [(0, 70), (1, 10), (1, 20), (0, 80)] {
+                assert!(!memory.is_under_pressure());
+                logs[log].chunks.borrow_mut().insert(Offset::new(next), memory.chunk(1 << 20).unwrap());
+                memory.cache(Rc::<IdleLog>::downgrade(&logs[log]), Offset::new(next));
+            }
+            assert_eq!(cached(), [vec![80], vec![10, 20]]);
+            memory.lend(50);
+            assert_eq!(cached(), [vec![80], vec![]]);
+        });
+    }
+
+    #[test]
+    fn chunk_size_follows_the_share_of_the_traffic_within_limits() {
+        let memory = TailMemory::new(64 << 20);
+        let next_len = |len, allocated_meanwhile| {
+            memory.allocated_bytes.set(allocated_meanwhile);
+            memory.next_chunk_len(len, 0)
         };
-        assert_eq!(cache(0, 70), [0, 0]);
-        assert_eq!(cache(1, 10), [0, 0]);
-        assert_eq!(cache(1, 20), [70, 0]);
-        assert_eq!(cache(0, 80), [70, 10]);
-        memory.lend(50);
-        assert_eq!(logs[1].evicted_below.get().get(), 20);
+        let lens = [TAIL_CHUNK_BYTES_MIN, 64 << 10, TAIL_CHUNK_BYTES_MAX];
+        assert_eq!(lens.map(|len| next_len(len, 7 << 20)), [2 * TAIL_CHUNK_BYTES_MIN, 128 << 10, TAIL_CHUNK_BYTES_MAX]);
+        assert_eq!(lens.map(|len| next_len(len, 20 << 20)), lens);
+        assert_eq!(lens.map(|len| next_len(len, 33 << 20)), [TAIL_CHUNK_BYTES_MIN, 32 << 10, TAIL_CHUNK_BYTES_MAX / 2]);
     }
 
     #[test]
@@ -263,8 +334,7 @@ mod tests {
 
     #[test]
     fn sweep_visits_an_idle_log_once_and_restarts_after_it_has_stopped() {
-        let world = World::new(1);
-        let test = async {
+        run(async {
             let activity = Activity::new(Rc::new(TailMemory::new(8 << 20)));
             let log = Rc::new(IdleLog::default());
             activity.user.set(Rc::<IdleLog>::downgrade(&log)).unwrap();
@@ -276,7 +346,6 @@ mod tests {
                 assert!(!activity.memory.is_sweeping.get());
                 activity.since.set(None);
             }
-        };
-        world.block_on(&world.machine("broker"), Duration::from_hours(1), test).unwrap();
+        });
     }
 }

@@ -6,7 +6,7 @@
 //! carried: the previous chunk's last partial block, copied so that the block can be rewritten
 //! ```
 //! Chunks start at block boundaries of the segment. When a batch does not fit, a new chunk starts at the last partial
-//! block, which costs an extra copy of up to one block. An idle log keeps only that partial block.
+//! block, which costs an extra copy of up to one block. Without chunks, a log keeps only that partial block.
 //!
 //! Filled bytes of a chunk never change, and a released or truncated chunk stays valid while it is leased (R5). Chunks
 //! are contiguous, and each chunk's own data starts at a batch boundary. In this module, *written* means written to the
@@ -21,9 +21,9 @@ mod write_queue;
 mod writer;
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::prefetch::{Prefetch, prefetch_target};
 use sakia_io::{ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant, Lease};
 use sakia_protocol::batch::{BatchHeader, headers, slice_crc};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
@@ -37,11 +37,6 @@ pub(crate) use writer::LogWriter;
 use crate::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_UNWRITTEN_MAX};
 use crate::segment::Position;
 use crate::segments::LogPosition;
-
-/// If a chunk fills faster than this, the next one is twice as large.
-const FILLED_FAST: Duration = Duration::from_millis(500);
-/// If a chunk takes longer than this to fill, the next one is half as large.
-const FILLED_SLOWLY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum TailFull {
@@ -115,7 +110,9 @@ struct TailChunk {
     next: Offset,
     /// The number of leading bytes that have been written to disk.
     written: usize,
-    created_at: Instant,
+    /// The value of [`TailMemory::allocated_bytes`] before the chunk was allocated.
+    allocated_before: u64,
+    is_replicated: bool,
     writer: ChunkWriter,
 }
 
@@ -161,18 +158,20 @@ impl Tail {
         Self { chunks: VecDeque::new(), cached: 0, partial, chunk_len: TAIL_CHUNK_BYTES_MIN }
     }
 
-    /// Ensures that `len` bytes can be appended at `end`, allocating a new chunk if necessary.
-    fn reserve(
+    /// Returns whether `len` bytes can be appended at `end`.
+    fn has_space(&self, end: LogPosition, len: usize) -> bool {
+        self.last_of(end.segment).is_some_and(|chunk| chunk.writer.remaining() >= len)
+    }
+
+    /// Begins a chunk at `end` that has space for `len` bytes.
+    #[cold]
+    fn add_chunk(
         &mut self,
         memory: &TailMemory,
-        context: AppendContext,
+        is_replicated: bool,
         end: LogPosition,
         len: usize,
     ) -> Result<(), TailFull> {
-        let AppendContext { now, is_replicated, .. } = context;
-        if self.last_of(end.segment).is_some_and(|chunk| chunk.writer.remaining() >= len) {
-            return Ok(());
-        }
         let unwritten = self.chunks.len() - self.first_unwritten();
         if unwritten >= TAIL_CHUNKS_UNWRITTEN_MAX {
             return Err(TailFull::Unwritten(unwritten));
@@ -181,9 +180,10 @@ impl Tail {
         let needed = (carried.len() + len).next_multiple_of(BLOCK);
         let preferred_len = match self.chunks.back() {
             Some(_) if memory.is_under_pressure() => (self.chunk_len / 2).max(TAIL_CHUNK_BYTES_MIN),
-            Some(last) => next_chunk_len(last.writer.capacity().min(TAIL_CHUNK_BYTES_MAX), now - last.created_at),
+            Some(last) => memory.next_chunk_len(last.writer.capacity(), last.allocated_before),
             None => self.chunk_len,
         };
+        let allocated_before = memory.allocated_bytes();
         // The arena rounds sizes up to a power of two, so the chunk might as well use that space.
         let needed = if needed < TAIL_CHUNK_BYTES_MAX { needed.next_power_of_two() } else { needed };
         // If memory is exhausted, fall back to the smallest chunk that fits rather than reject the batch.
@@ -203,13 +203,14 @@ impl Tail {
             first: end.offset,
             next: end.offset,
             written: carried.len(),
-            created_at: now,
+            allocated_before,
+            is_replicated,
             writer,
         });
         Ok(())
     }
 
-    /// Copies a batch's header and body to the end of the tail. The caller must call `reserve` first.
+    /// Copies a batch's header and body to the end of the tail. The last chunk must have space for them.
     fn append(&mut self, head: &[u8], body: &[u8], end: LogPosition, next: Offset) {
         let chunk = self.chunks.back_mut().expect("space was reserved");
         assert_eq!(chunk.segment, end.segment, "the last chunk belongs to the active segment");
@@ -256,14 +257,13 @@ impl Tail {
         (index + 1 < self.chunks.len() || chunk.segment != active_segment).then_some(chunk.next)
     }
 
-    /// Assigns the next chunk to the cache if it is written and is not the last. Returns its end offset and size.
-    fn take_cacheable(&mut self) -> Option<(Offset, usize)> {
-        let chunk = self.chunks.get(self.cached).filter(|chunk| chunk.is_written())?;
-        if self.cached + 1 == self.chunks.len() {
+    /// Assigns the next chunk to the cache if it is written and is not the last.
+    fn take_cacheable(&mut self) -> Option<&TailChunk> {
+        if self.cached + 1 >= self.chunks.len() || !self.chunks[self.cached].is_written() {
             return None;
         }
         self.cached += 1;
-        Some((chunk.next, chunk.writer.capacity()))
+        self.chunks.get(self.cached - 1)
     }
 
     /// Releases the cached chunks that end at or below `offset`.
@@ -353,29 +353,18 @@ impl Tail {
     }
 }
 
-/// Adapts the chunk size to how quickly the previous chunk filled.
-fn next_chunk_len(last: usize, fill_time: Duration) -> usize {
-    if fill_time < FILLED_FAST {
-        (last * 2).min(TAIL_CHUNK_BYTES_MAX)
-    } else if fill_time > FILLED_SLOWLY {
-        (last / 2).max(TAIL_CHUNK_BYTES_MIN)
-    } else {
-        last
+impl Prefetch for Tail {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        if let Some(last) = self.chunks.back() {
+            prefetch_target(last, depth);
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunk_size_adapts_to_append_rate_within_limits() {
-        let fast = |last| next_chunk_len(last, Duration::from_millis(10));
-        let slow = |last| next_chunk_len(last, Duration::from_secs(3));
-        assert_eq!(fast(TAIL_CHUNK_BYTES_MIN), 2 * TAIL_CHUNK_BYTES_MIN);
-        assert_eq!(fast(TAIL_CHUNK_BYTES_MAX), TAIL_CHUNK_BYTES_MAX);
-        assert_eq!(slow(TAIL_CHUNK_BYTES_MIN), TAIL_CHUNK_BYTES_MIN);
-        assert_eq!(slow(TAIL_CHUNK_BYTES_MAX), TAIL_CHUNK_BYTES_MAX / 2);
-        assert_eq!(next_chunk_len(TAIL_CHUNK_BYTES_MAX, Duration::from_secs(1)), TAIL_CHUNK_BYTES_MAX);
+impl Prefetch for TailChunk {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.writer.prefetch(depth);
     }
 }

@@ -11,6 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use sakia_io::prefetch::Prefetch;
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::select::either;
 use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
@@ -21,7 +22,7 @@ use usize_cast::FromUsize;
 use super::commit::JournalState;
 use super::memory::{IDLE_TIMEOUT, MemoryUser, RETRY_INTERVAL, SWEEP_INTERVAL};
 use super::write_queue::WritePriority;
-use super::{AppendContext, Tail, TailFull, TailMemory};
+use super::{AppendContext, Tail, TailChunk, TailFull, TailMemory};
 use crate::health::LogHealth;
 use crate::segment::{FileKind, SegmentStage};
 use crate::segments::{LogFlusher, LogPosition, SegmentStore};
@@ -52,6 +53,15 @@ pub(crate) struct LogWriter {
     is_finalizing: Cell<bool>,
     is_truncating: Cell<bool>,
     last_append: Cell<Instant>,
+    /// Whether a consumer has read the log in its current role. Until then, a follower caches no chunks.
+    pub(crate) has_consumers: Cell<bool>,
+}
+
+impl Prefetch for LogWriter {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.tail.prefetch(depth);
+    }
 }
 
 impl LogWriter {
@@ -81,6 +91,7 @@ impl LogWriter {
             is_finalizing: Cell::new(false),
             is_truncating: Cell::new(false),
             last_append: Cell::new(now()),
+            has_consumers: Cell::new(false),
         });
         let _ = writer.store.activity.user.set(Rc::<Self>::downgrade(&writer));
         writer
@@ -115,6 +126,12 @@ impl LogWriter {
         self.tail.borrow().contains(offset)
     }
 
+    /// Returns the number of chunks that end after `offset`.
+    pub(crate) fn count_chunks_after(&self, offset: Offset) -> usize {
+        let tail = self.tail.borrow();
+        tail.chunks.len() - tail.first_ending_after(offset)
+    }
+
     /// Leases the batches of one chunk, from the one that contains `offset` or else from the next one. Returns `None`
     /// if that batch is not in memory.
     pub(crate) fn batches_from(&self, offset: Offset) -> Option<Bytes> {
@@ -144,9 +161,11 @@ impl LogWriter {
         end: LogPosition,
         context: AppendContext,
     ) -> Result<(), TailFull> {
-        let mut tail = self.tail.borrow_mut();
-        tail.reserve(&self.memory, context, end, batch.len)?;
-        tail.append(head, body, end, batch.next_offset());
+        if !self.tail.borrow().has_space(end, batch.len) {
+            self.memory.trim_cache();
+            self.tail.borrow_mut().add_chunk(&self.memory, context.is_replicated, end, batch.len)?;
+        }
+        self.tail.borrow_mut().append(head, body, end, batch.next_offset());
         self.last_append.set(context.now);
         Ok(())
     }
@@ -255,8 +274,12 @@ impl LogWriter {
     /// Hands the chunks that are full and written to the cache of recent batches, which decides when they are freed.
     fn cache_full_chunks(self: &Rc<Self>) {
         loop {
-            let Some((next, bytes)) = self.tail.borrow_mut().take_cacheable() else { return };
-            self.memory.cache(Rc::<Self>::downgrade(self), next, bytes);
+            let Some(&TailChunk { next, is_replicated, .. }) = self.tail.borrow_mut().take_cacheable() else { return };
+            if is_replicated && (!self.has_consumers.get() || self.memory.is_overflow_in_use()) {
+                self.evict_below(next);
+            } else {
+                self.memory.cache(Rc::<Self>::downgrade(self), next);
+            }
         }
     }
 
@@ -305,6 +328,7 @@ impl LogWriter {
     /// Continues at `end` after a truncation. Later appends use a new chunk, and existing leases stay valid.
     pub(crate) fn restart_at(&self, end: LogPosition, partial_block: Vec<u8>) {
         self.tail.replace(Tail::new(partial_block));
+        self.has_consumers.set(false);
         self.written.set(end);
         self.write_target.set(Offset::ZERO);
         self.sync_target.set(Offset::ZERO);
@@ -362,11 +386,19 @@ impl MemoryUser for LogWriter {
         self.request_write(self.written_offset(), None);
         let active_since = &self.store.activity.since;
         let last_use = active_since.get().map_or(last_append, |since| since.max(last_append));
-        if now - last_use >= IDLE_TIMEOUT && self.try_release() {
-            active_since.set(None);
-            return false;
+        if now - last_use < IDLE_TIMEOUT {
+            return true;
         }
-        true
+        if self.tail.borrow().cached > 0 {
+            self.store.segments_mut().active_mut().file = None;
+            active_since.set(Some(now));
+            return true;
+        }
+        if !self.try_release() {
+            return true;
+        }
+        active_since.set(None);
+        false
     }
 }
 

@@ -214,7 +214,7 @@ fn prefetch_opens_the_segment_and_loads_what_the_read_needs() {
     with_cache(64 * MIB, |fixture| async move {
         let config = LogConfig { roll: RollConfig { bytes: 3 << 20, age: Duration::MAX }, ..LogConfig::default() };
         let log = fixture.cold_log_with(0, config, 200, 16_000).await;
-        log.prefetch(offset(0), 2 * MIB).expect("the segment is closed").await;
+        log.read_ahead(offset(0), 2 * MIB).expect("the segment is closed").await;
         sleep(LATENCY).await;
         fixture.disk.take_read_counts();
         assert!(fetch(&log, 0, 2 * MIB).await.len() > 2 * MIB - 17_000);

@@ -204,6 +204,23 @@ fn journal_stays_bounded_while_the_disk_is_slow_and_memory_is_short() {
 }
 
 #[test]
+fn slow_log_does_not_make_the_journal_grow_to_its_full_size() {
+    let site = TestMachine::new(4);
+    site.run(async {
+        let resources = resources(MEMORY);
+        let metrics = resources.journal.metrics.clone();
+        let journal =
+            Journal::start(Path::new("/data"), 32 << 20, JournalRegistry::default(), DiskFullFlag::default(), metrics);
+        let logs = open_logs(2, LogConfig::default(), &LogResources { journal, ..resources }, closed()).await;
+        for number in 0..120 {
+            append_to_all(&logs[..1], 200_000, number).await;
+            append_to_all(&logs[1..], 1, number).await;
+        }
+    });
+    assert!(journal_files(&site).len() <= 4, "{:?}", journal_files(&site));
+}
+
+#[test]
 fn clean_stop_leaves_no_journal() {
     let site = TestMachine::new(5);
     site.run(async {

@@ -18,6 +18,7 @@ mod journal;
 mod model;
 mod parts;
 mod shortages;
+mod tail_cache;
 mod timestamps;
 mod transactions;
 mod uring;

@@ -66,7 +66,7 @@ fn index_is_stored_although_its_first_reader_is_cancelled() {
     for delay in (0..40).map(|step| Duration::from_micros(100) * step) {
         TestMachine::new(1).run(async move {
             let log = open_without_index().await;
-            let prefetch = log.prefetch(Offset::ZERO, 1 << 20);
+            let prefetch = log.read_ahead(Offset::ZERO, 1 << 20);
             sleep(delay).await;
             drop(prefetch);
             assert!(read_all(&log).await.len() > 50_000);
@@ -82,7 +82,7 @@ fn index_that_was_rebuilt_during_a_reset_is_not_stored() {
     for delay in (0..40).map(|step| Duration::from_micros(100) * step) {
         TestMachine::new(1).run(async move {
             let log = open_without_index().await;
-            let _prefetch = log.prefetch(Offset::ZERO, 1 << 20);
+            let _prefetch = log.read_ahead(Offset::ZERO, 1 << 20);
             sleep(delay).await;
             log.truncate_fully_and_start_at(offset(100)).await.unwrap();
             sleep(Duration::from_secs(1)).await;

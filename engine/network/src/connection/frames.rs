@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Instant, Sleep, now, sleep, sleep_until};
+use sakia_io::{Instant, Sleep, now, poll_started_at, sleep, sleep_until};
 use sakia_protocol::header::LENGTH_BYTES;
 
 use super::{CloseReason, Connection};
@@ -242,7 +242,7 @@ impl<'a> FrameReader<'a> {
             transport.recv(bytes).await
         };
         self.buffer.bytes = bytes;
-        let now = now();
+        let now = poll_started_at();
         match result {
             Ok(count @ 1..) => {
                 self.last_read_bytes = count;

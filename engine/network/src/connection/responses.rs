@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Instant, now, sleep, sleep_until, timeout, yield_to_io};
+use sakia_io::{Instant, now, poll_started_at, sleep, sleep_until, timeout, yield_to_io};
 use sakia_protocol::api::ApiKey;
 use usize_cast::FromUsize;
 
@@ -139,7 +139,7 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
             Either::Left(sent) => sent.map_err(|_| CloseReason::Disconnected)?,
             Either::Right(()) => return Err(reject_slow_client(self.memory)),
         };
-        let sent_at = now();
+        let sent_at = poll_started_at().max(ready_at);
         for (InFlightRequest { label, position, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
             self.memory.complete(position);
             let remote_time = stats.remote_time.get();

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use sakia_io::OneshotSender;
+use sakia_io::prefetch::{Prefetch, prefetch_next_slot};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 
@@ -51,6 +52,13 @@ impl AckWaiter {
 /// Waiters in the order of the offsets that they wait for. The limits on requests in flight bound their number.
 #[derive(Default)]
 pub(super) struct AckWaiters(VecDeque<(Offset, AckWaiter)>);
+
+impl Prefetch for AckWaiters {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        prefetch_next_slot(self.0.as_slices().0, depth);
+    }
+}
 
 impl AckWaiters {
     pub(super) fn is_empty(&self) -> bool {

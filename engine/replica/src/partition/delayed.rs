@@ -2,6 +2,7 @@
 //!
 //! Each produce is notified at most once.
 
+use sakia_io::prefetch::Prefetch;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 
@@ -23,6 +24,16 @@ pub(super) struct DelayedOperations {
     committed: AckWaiters,
     pub(super) consumer_fetches: FetchSubscribers,
     pub(super) replica_fetches: FetchSubscribers,
+}
+
+impl Prefetch for DelayedOperations {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.written.prefetch(depth);
+        self.committed.prefetch(depth);
+        self.consumer_fetches.prefetch(depth);
+        self.replica_fetches.prefetch(depth);
+    }
 }
 
 impl DelayedOperations {

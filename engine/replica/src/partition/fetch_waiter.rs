@@ -11,6 +11,8 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
 
+use sakia_io::prefetch::{Prefetch, prefetch_leaf};
+
 thread_local! {
     static LAST_WAITER_NUMBER: Cell<u64> = const { Cell::new(0) };
 }
@@ -111,6 +113,15 @@ struct Subscription {
 /// connection or a cached session, which bounds them.
 #[derive(Default)]
 pub(super) struct FetchSubscribers(Vec<Subscription>);
+
+impl Prefetch for FetchSubscribers {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        if let Some(first) = self.0.first() {
+            prefetch_leaf(first, depth);
+        }
+    }
+}
 
 impl FetchSubscribers {
     /// Reports the partition's next change to `waiter` under `index`.

@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use sakia_config::TopicConfig;
+use sakia_io::prefetch::Prefetch;
 use sakia_io::{OneshotReceiver, Task, oneshot};
 use sakia_log::log_dir::PartitionDir;
 use sakia_log::{Log, LogError};
@@ -60,10 +61,18 @@ pub struct LocalReplica {
     pub(crate) work: Cell<u64>,
     /// Shared with every [`CompactionPause`].
     compaction_pauses: Rc<()>,
-    pub(super) metrics: TopicMetrics,
+    pub(super) metrics: Rc<TopicMetrics>,
     pub(crate) throughput: ThroughputMeter,
     pub(super) context: Rc<ShardContext>,
     pub(super) hooks: Rc<PartitionHooks>,
+}
+
+impl Prefetch for LocalReplica {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.log.prefetch(depth);
+        self.delayed.prefetch(depth);
+    }
 }
 
 /// Keeps the cleaner from starting a pass over a log until it is dropped.
@@ -87,7 +96,7 @@ impl LocalReplica {
         Self {
             key,
             topic: log.topic().to_owned(),
-            metrics: context.metrics.for_topic(log.topic()),
+            metrics: context.topic_metrics(log.topic()),
             log,
             log_dir,
             config: RefCell::new(config),
@@ -320,9 +329,9 @@ impl LocalReplica {
         self.delayed.borrow_mut().mark_fetches();
     }
 
-    /// Starts the disk reads for a consumer's read. See [`sakia_log::Log::prefetch`].
-    pub(crate) fn prefetch(&self, read: &PartitionRead, bytes_max: usize) -> Option<Task<()>> {
-        self.log.prefetch(Offset::from_wire(read.fetch_offset)?, bytes_max)
+    /// Starts the disk reads for a consumer's read. See [`sakia_log::Log::read_ahead`].
+    pub(crate) fn read_ahead(&self, read: &PartitionRead, bytes_max: usize) -> Option<Task<()>> {
+        self.log.read_ahead(Offset::from_wire(read.fetch_offset)?, bytes_max)
     }
 
     /// Returns a response with the partition's current offsets and no records.
@@ -358,6 +367,21 @@ impl LocalReplica {
 
     pub(super) fn propose(&self, proposal: IsrProposal) {
         self.context.isr_proposals.push((self.key, proposal));
+    }
+
+    /// Counts a batch that a client has appended.
+    pub(super) fn record_append(&self, bytes: usize, records: u32) {
+        self.add_work(bytes);
+        self.metrics.bytes_in.add(u64::from_usize(bytes));
+        self.metrics.messages_in.add(records.into());
+        self.throughput.produced_bytes.update(|sum| sum + u64::from_usize(bytes));
+        self.throughput.produced_records.update(|sum| sum + u64::from(records));
+    }
+
+    /// Counts the bytes that a consumer has read.
+    pub(crate) fn record_consumed(&self, bytes: usize) {
+        self.metrics.bytes_out.add(u64::from_usize(bytes));
+        self.throughput.consumed_bytes.update(|sum| sum + u64::from_usize(bytes));
     }
 
     /// Counts an append or a read of `bytes` bytes.

@@ -92,6 +92,7 @@ pub struct PartitionError {
 }
 
 impl PartitionError {
+    #[inline]
     pub fn code(code: ErrorCode) -> Self {
         Self { code, message: None, record_errors: Vec::new(), current_leader: None }
     }
@@ -241,8 +242,8 @@ impl FetchPartitionData {
 pub struct ConsumerReadResult {
     pub data: FetchPartitionData,
     pub status: ReadStatus,
-    /// Whether the records come from a local segment file, because the consumer is behind the tail.
-    pub is_cold: bool,
+    /// Whether the records come from a local segment file, or from far back in the tail.
+    pub is_catching_up: bool,
 }
 
 /// How a consumer's read affects when and how the response is sent.
@@ -269,7 +270,7 @@ pub enum ReadStatus {
 
 impl ConsumerReadResult {
     pub fn new(data: FetchPartitionData, status: ReadStatus) -> Self {
-        Self { data, status, is_cold: false }
+        Self { data, status, is_catching_up: false }
     }
 
     /// Returns whether the consumer has to act on this result, so that the fetch must not wait for more records.

@@ -99,6 +99,7 @@ use std::time::Duration;
 
 use sakia_config::TopicConfig;
 use sakia_io::now;
+use sakia_io::prefetch::{Prefetch, prefetch_leaf};
 use sakia_log::{AppendOrigin, Log, LogError, LogListener};
 use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
@@ -514,6 +515,18 @@ impl Partition {
             && are_uploads_done
             && !self.replica.delayed.borrow().has_ack_waiters()
             && self.is_background_idle()
+    }
+}
+
+impl Prefetch for Partition {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.replica.prefetch(depth);
+        match self.role.try_borrow().as_deref() {
+            Ok(Role::Leader(leader)) => leader.prefetch(depth),
+            Ok(Role::Follower(follower)) => prefetch_leaf(&**follower, depth),
+            _ => {}
+        }
     }
 }
 

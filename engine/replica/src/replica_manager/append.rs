@@ -14,10 +14,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_io::prefetch::prefetch_ahead;
 use sakia_io::{TaskPriority, now, should_yield, spawn, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::{BatchProducer, CheckedBatch};
+use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 use sakia_protocol::transaction::TxnProducer;
 use tracing::info;
@@ -34,19 +35,18 @@ use crate::placement::{Access, ShardId};
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Batch `index` of a request, before it is appended.
-struct PendingBatch {
-    produce: Rc<DelayedProduce>,
+#[derive(Clone, Copy)]
+struct PendingBatch<'a> {
+    produce: &'a Rc<DelayedProduce>,
     index: usize,
-    key: TopicIdPartition,
-    batch: CheckedBatch,
-    origin: AppendOrigin,
-    route: Option<Arc<ProduceRoute>>,
+    append: &'a AppendBatch,
+    route: &'a Option<Arc<ProduceRoute>>,
 }
 
-impl PendingBatch {
+impl PendingBatch<'_> {
     /// Returns the producer that has sent the batch. That of a mirrored batch is a client of another cluster.
     fn sender(&self) -> Option<BatchProducer> {
-        self.batch.header().producer.filter(|_| !matches!(self.origin, AppendOrigin::Mirror { .. }))
+        self.append.batch.header().producer.filter(|_| !matches!(self.append.origin, AppendOrigin::Mirror { .. }))
     }
 
     /// Returns whether the log would reject the batch if it had overtaken an earlier one. An unknown producer may start
@@ -58,9 +58,18 @@ impl PendingBatch {
 }
 
 struct BlockedBatch {
-    pending: PendingBatch,
+    produce: Rc<DelayedProduce>,
+    index: usize,
+    append: AppendBatch,
+    route: Option<Arc<ProduceRoute>>,
     /// The first epoch of the leadership in which the batch arrived. A later one must not append the batch (R7).
     first_leader_epoch: Option<LeaderEpoch>,
+}
+
+impl BlockedBatch {
+    fn pending(&self) -> PendingBatch<'_> {
+        PendingBatch { produce: &self.produce, index: self.index, append: &self.append, route: &self.route }
+    }
 }
 
 /// The blocked batches of each partition that has any. Every queue has a task, which removes it when it is empty.
@@ -78,20 +87,23 @@ impl ReplicaManager {
     /// when all batches are acknowledged or rejected, or when the request times out.
     pub fn append_records(self: &Rc<Self>, request: AppendRequest) {
         let AppendRequest { batches, acks, timeout, is_limited, route, reply } = request;
-        // As in Kafka, the timeout does not apply to the leader's own write.
-        let is_local = |batch: &AppendBatch| {
-            self.partition(&batch.key)
-                .is_some_and(|found| found.leader().is_some_and(|leader| leader.commits_locally()))
-        };
-        let needs_timer = acks == Acks::All && !batches.iter().all(is_local);
+        let partitions = self.partitions.get_all(batches.iter().map(|batch| batch.key));
         let produce = self.produce_purgatory.begin(&batches, acks, timeout, reply);
         let now_ms = wall_clock_ms();
-        for (index, AppendBatch { key, batch, origin, .. }) in batches.into_iter().enumerate() {
-            if is_limited && let Some(partition) = self.partition(&key) {
+        let mut needs_timer = false;
+        for (index, append) in batches.iter().enumerate() {
+            prefetch_ahead(&partitions, index);
+            let pending = PendingBatch { produce: &produce, index, append, route: &route };
+            let Some(partition) = &partitions[index] else {
+                self.reject_as_not_leader(&pending);
+                continue;
+            };
+            if is_limited {
                 partition.with_leader(|leader, _| leader.wal.on_limited_producer());
             }
-            let pending = PendingBatch { produce: produce.clone(), index, key, batch, origin, route: route.clone() };
-            self.append_or_block(pending, now_ms);
+            // As in Kafka, the timeout does not apply to the leader's own write.
+            needs_timer |= acks == Acks::All && partition.leader().is_some_and(|leader| !leader.commits_locally());
+            self.append_or_block(partition, pending, now_ms);
         }
         if needs_timer {
             produce.start_timer();
@@ -103,19 +115,24 @@ impl ReplicaManager {
         self.blocked_batches.contains(key)
     }
 
-    fn append_or_block(self: &Rc<Self>, pending: PendingBatch, now_ms: i64) {
-        let key = pending.key;
-        let Some(partition) = self.partition(&key) else { return self.reject_as_not_leader(&pending) };
+    fn append_or_block(self: &Rc<Self>, partition: &Partition, pending: PendingBatch, now_ms: i64) {
+        let key = pending.append.key;
         partition.metrics().produce_requests.increment();
         let is_blocked = self.blocked_batches.contains(&key);
         if !is_blocked {
-            if self.try_append(&partition, &pending, now_ms).is_ok() {
+            if self.try_append(partition, &pending, now_ms).is_ok() {
                 return;
             }
             spawn(TaskPriority::Foreground, self.clone().append_blocked_batches(key)).detach();
         }
         pending.produce.start_timer();
-        let blocked = BlockedBatch { pending, first_leader_epoch: partition.first_leader_epoch() };
+        let blocked = BlockedBatch {
+            produce: pending.produce.clone(),
+            index: pending.index,
+            append: pending.append.clone(),
+            route: pending.route.clone(),
+            first_leader_epoch: partition.first_leader_epoch(),
+        };
         self.blocked_batches.0.borrow_mut().entry(key).or_default().push_back(blocked);
     }
 
@@ -124,7 +141,7 @@ impl ReplicaManager {
         if self.reject_if_out_of_order(partition, pending) || self.reject_if_on_stale_route(partition, pending) {
             return Ok(());
         }
-        let PendingBatch { produce, index, batch, origin, .. } = pending;
+        let PendingBatch { produce, index, append: AppendBatch { batch, origin, .. }, .. } = *pending;
         if let Some(producer) = pending.sender()
             && partition.is_leader()
             && !partition.log().admit_producer(producer)
@@ -133,19 +150,19 @@ impl ReplicaManager {
             // Every client retries after this error, and none changes its producer epoch.
             let code = ErrorCode::RequestTimedOut;
             let message = "The broker has no memory for another producer. Retry later.";
-            self.producer_order.record_new_producer_rejection(pending.key, Some(producer), code, now());
-            produce.set_result(*index, Err(PartitionError::with_message(code, message)));
+            self.producer_order.record_new_producer_rejection(pending.append.key, Some(producer), code, now());
+            produce.set_result(index, Err(PartitionError::with_message(code, message)));
             return Ok(());
         }
         let is_in_log = |batch| partition.log().has_sequence(batch);
-        if self.producer_order.may_follow_untracked(pending.key, pending.sender(), now, is_in_log)
+        if self.producer_order.may_follow_untracked(pending.append.key, pending.sender(), now, is_in_log)
             && partition.is_leader()
         {
             self.reject(pending, PartitionError::code(ErrorCode::RequestTimedOut));
             return Ok(());
         }
         match partition.append_as_leader(batch, *origin, produce.acks, now_ms) {
-            Ok(ack) => partition.replica().notify_when_acknowledged(ack, produce.acks, produce.clone(), *index),
+            Ok(ack) => partition.replica().notify_when_acknowledged(ack, produce.acks, produce.clone(), index),
             Err(LeaderAppendError::Rejected(error)) => {
                 partition.metrics().failed_produce_requests.increment();
                 self.reject(pending, error);
@@ -161,13 +178,13 @@ impl ReplicaManager {
         loop {
             let mut queue = self.blocked_batches.0.borrow_mut().remove(&key).expect("only this task removes the queue");
             let Some(partition) = self.partition(&key) else {
-                return queue.iter().for_each(|blocked| self.reject_as_not_leader(&blocked.pending));
+                return queue.iter().for_each(|blocked| self.reject_as_not_leader(&blocked.pending()));
             };
             if now() - last_check >= BLOCKED_CHECK_INTERVAL {
                 last_check = now();
                 queue.retain(|blocked| {
                     !self.reject_if_stale(&partition, blocked)
-                        && !self.reject_if_out_of_order(&partition, &blocked.pending)
+                        && !self.reject_if_out_of_order(&partition, &blocked.pending())
                 });
             }
             let appended = self.append_from_queue(&partition, &mut queue);
@@ -188,7 +205,7 @@ impl ReplicaManager {
         let now_ms = wall_clock_ms();
         while let Some(blocked) = queue.front() {
             if !self.reject_if_stale(partition, blocked) {
-                self.try_append(partition, &blocked.pending, now_ms)?;
+                self.try_append(partition, &blocked.pending(), now_ms)?;
             }
             queue.pop_front();
             if should_yield() {
@@ -200,7 +217,7 @@ impl ReplicaManager {
 
     /// Rejects a blocked batch if its request has timed out or the leadership has ended. Returns whether it did.
     fn reject_if_stale(&self, partition: &Partition, blocked: &BlockedBatch) -> bool {
-        let pending = &blocked.pending;
+        let pending = &blocked.pending();
         if pending.produce.has_expired() {
             self.reject(pending, PartitionError::code(ErrorCode::RequestTimedOut));
         } else if blocked.first_leader_epoch != partition.first_leader_epoch() {
@@ -221,8 +238,10 @@ impl ReplicaManager {
         }
         let producer = pending.sender();
         let is_in_log = |batch| partition.log().has_sequence(batch);
-        let Some(code) = self.producer_order.check(pending.key, producer, now(), is_in_log) else { return false };
-        pending.produce.set_result(pending.index, Err(self.error_with_leader(&pending.key, code)));
+        let Some(code) = self.producer_order.check(pending.append.key, producer, now(), is_in_log) else {
+            return false;
+        };
+        pending.produce.set_result(pending.index, Err(self.error_with_leader(&pending.append.key, code)));
         true
     }
 
@@ -240,7 +259,7 @@ impl ReplicaManager {
         partition.metrics().failed_produce_requests.increment();
         if let Some(batches) = self.stale_route_log.record(1, now().as_duration()) {
             info!(
-                topic = partition.topic(), partition = %pending.key.partition, ?route, batches,
+                topic = partition.topic(), partition = %pending.append.key.partition, ?route, batches,
                 "rejected batches that have not taken the current route of their zone. If this continues, the brokers \
                  disagree about the route: put az=ZONE in the client ID if a proxy replaces the client's address, and \
                  set remote.wal.relay.enable and client.zone.address.ranges with `sakia config alter --cluster`"
@@ -253,11 +272,14 @@ impl ReplicaManager {
 
     /// Rejects a batch whose leader replica is not on this shard, or no longer is.
     fn reject_as_not_leader(&self, pending: &PendingBatch) {
-        self.reject(pending, self.error_with_leader(&pending.key, self.logs.missing_partition_error(&pending.key)));
+        self.reject(
+            pending,
+            self.error_with_leader(&pending.append.key, self.logs.missing_partition_error(&pending.append.key)),
+        );
     }
 
     fn reject(&self, pending: &PendingBatch, error: PartitionError) {
-        self.producer_order.record_rejection(pending.key, pending.sender(), error.code, now());
+        self.producer_order.record_rejection(pending.append.key, pending.sender(), error.code, now());
         pending.produce.set_result(pending.index, Err(error));
     }
 

@@ -4,8 +4,10 @@
 
 use std::rc::Rc;
 
+use sakia_io::prefetch::prefetch_ahead;
 use sakia_log::AtLeastOne;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::Offset;
 use sakia_replication::ResponseBudget;
 use usize_cast::FromUsize;
 
@@ -23,8 +25,10 @@ impl ReplicaManager {
         let mut results = Vec::with_capacity(reads.len());
         let mut prefetches = PrefetchWindow::default();
         let remote = RemoteFetch::new(&consumer, bytes_max);
+        let upcoming = self.partitions.get_all(reads.iter().map(|read| read.key));
         for (index, read) in reads.iter().enumerate() {
             pace(index).await;
+            prefetch_ahead(&upcoming, index);
             let Some(partition) = self.partition(&read.key) else {
                 results.push(read.error(self.logs.missing_partition_error(&read.key), &self.context.metadata).into());
                 continue;
@@ -40,14 +44,16 @@ impl ReplicaManager {
             let mut result = ConsumerRead { partition: &partition, read, consumer: &consumer, remote: &remote }
                 .run(limit, at_least_one)
                 .await;
-            result.is_cold = is_cold && !result.data.records.is_empty();
+            let is_far_back =
+                || Offset::from_wire(read.fetch_offset).is_some_and(|from| partition.log().is_far_back_in_tail(from));
+            result.is_catching_up = !result.data.records.is_empty() && (is_cold || is_far_back());
             count_fetch(&partition, &result.data);
             let len = result.data.record_bytes();
             if len > 0 {
                 at_least_one = AtLeastOne::No;
             }
             bytes_max = bytes_max.saturating_sub(len);
-            partition.metrics().bytes_out.add(u64::from_usize(len.saturating_sub(read.counted_bytes)));
+            partition.replica().record_consumed(len.saturating_sub(read.counted_bytes));
             results.push(result);
         }
         let _ = reply.send(results);
@@ -57,8 +63,10 @@ impl ReplicaManager {
         let ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply } = request;
         let mut budget = ResponseBudget::new(u64::from_usize(bytes_max)).shared(self.shards.len());
         let mut results = Vec::with_capacity(reads.len());
+        let upcoming = self.partitions.get_all(reads.iter().map(|read| read.key));
         for (index, read) in reads.iter().enumerate() {
             pace(index).await;
+            prefetch_ahead(&upcoming, index);
             let Some(partition) = self.partition(&read.key) else {
                 results.push(read.error(self.logs.missing_partition_error(&read.key), &self.context.metadata).into());
                 continue;

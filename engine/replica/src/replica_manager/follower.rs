@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use sakia_io::prefetch::prefetch_ahead;
 use sakia_protocol::ids::Offset;
 
 use super::registry::PartitionRegistry;
@@ -10,11 +11,13 @@ use crate::partition::remote_reader::RemoteAuxState;
 use crate::partition::{BehindLeaderLog, Partition, Truncation};
 
 pub(super) fn apply_fetch_results(partitions: &PartitionRegistry, results: Vec<FollowerFetchResult>) {
-    for result in results {
-        if let Some(partition) = partitions.get(&result.key)
+    let found = partitions.get_all(results.iter().map(|result| result.key));
+    for (index, result) in results.into_iter().enumerate() {
+        prefetch_ahead(&found, index);
+        if let Some(partition) = &found[index]
             && let Some(behind) = partition.on_fetch_result(result)
         {
-            reset_follower(&partition, behind);
+            reset_follower(partition, behind);
         }
     }
 }

@@ -190,7 +190,7 @@ impl ShardGauges {
         self.throughput_period_start.set(now());
         for (count, key) in (1usize..).zip(self.partitions.keys()) {
             if let Some(partition) = self.partitions.get(&key) {
-                partition.replica().throughput.end_period(partition.metrics(), elapsed);
+                partition.replica().throughput.end_period(elapsed);
             }
             if count.is_multiple_of(PARTITIONS_PER_YIELD) {
                 yield_to_io().await;

@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_io::prefetch::prefetch_ahead;
 use sakia_io::{TaskPriority, maybe_yield, now, sleep, spawn, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
 use sakia_protocol::ids::TopicIdPartition;
@@ -78,12 +79,14 @@ impl Maintenance {
         }
     }
 
-    fn visit(&self, due: impl ExactSizeIterator<Item = (TopicIdPartition, VisitReason)>) {
+    fn visit(&self, due: impl ExactSizeIterator<Item = (TopicIdPartition, VisitReason)> + Clone) {
         self.context.metrics.replication.maintenance_visits.add(u64::from_usize(due.len()));
-        for (key, reason) in due {
-            if let Some(partition) = self.partitions.get(&key) {
+        let partitions = self.partitions.get_all(due.clone().map(|(key, _)| key));
+        for (index, (key, reason)) in due.enumerate() {
+            prefetch_ahead(&partitions, index);
+            if let Some(partition) = &partitions[index] {
                 partition.run_maintenance(reason);
-                self.cleaner.offer(&partition);
+                self.cleaner.offer(partition);
                 self.gauges.invalidate(key);
             }
         }

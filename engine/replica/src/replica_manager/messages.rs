@@ -106,6 +106,7 @@ pub struct AppendRequest {
     pub reply: OneshotSender<Vec<AppendResult>>,
 }
 
+#[derive(Clone)]
 pub struct AppendBatch {
     /// The index of the partition entry in the request.
     pub request_index: usize,

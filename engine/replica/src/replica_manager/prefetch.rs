@@ -18,12 +18,12 @@ const PREFETCHED_PARTITIONS_MAX: usize = 16;
 /// left in the response, so nothing is read that the response could not hold.
 #[derive(Default)]
 pub(super) struct PrefetchWindow {
-    started: VecDeque<Prefetch>,
+    started: VecDeque<StartedRead>,
     /// The index of the first read that has not been considered.
     next: usize,
 }
 
-struct Prefetch {
+struct StartedRead {
     index: usize,
     bytes_max: usize,
     /// The task that opens the segment, if it was not open.
@@ -50,8 +50,8 @@ impl PrefetchWindow {
             if let Some(partition) = partitions.get(&read.key).filter(|partition| partition.is_cold_read(read)) {
                 let bytes_max = read.bytes_max.min(unreserved);
                 unreserved -= bytes_max;
-                let opening = partition.replica().prefetch(read, bytes_max);
-                self.started.push_back(Prefetch { index: self.next, bytes_max, opening });
+                let opening = partition.replica().read_ahead(read, bytes_max);
+                self.started.push_back(StartedRead { index: self.next, bytes_max, opening });
             }
             self.next += 1;
         }

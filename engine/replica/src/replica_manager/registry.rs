@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use foldhash::fast::FixedState;
 use sakia_protocol::ids::TopicIdPartition;
+use smallvec::SmallVec;
 
 use super::listener::Listeners;
 use crate::partition::Partition;
@@ -25,6 +26,13 @@ pub(super) struct PartitionRegistry {
 impl PartitionRegistry {
     pub(super) fn get(&self, key: &TopicIdPartition) -> Option<Rc<Partition>> {
         self.hashed.borrow().get(key).cloned()
+    }
+
+    /// Looks up several partitions at once, which lets their cache misses overlap. A loop over the result should call
+    /// [`prefetch_ahead`](sakia_io::prefetch::prefetch_ahead).
+    pub(super) fn get_all(&self, keys: impl Iterator<Item = TopicIdPartition>) -> SmallVec<[Option<Rc<Partition>>; 4]> {
+        let hashed = self.hashed.borrow();
+        keys.map(|key| hashed.get(&key).cloned()).collect()
     }
 
     pub(super) fn contains(&self, key: &TopicIdPartition) -> bool {

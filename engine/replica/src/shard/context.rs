@@ -3,7 +3,8 @@
 //! The context holds no strong reference to a partition or to a service, and it cannot look up a partition.
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::collections::HashMap;
+use std::rc::{Rc, Weak};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use super::fill_queue::FillQueue;
 use super::log_dir::LogDirHandle;
 use super::maintenance_queue::MaintenanceQueue;
 use super::metadata_cache::MetadataCache;
-use super::metrics::{ReplicaMetrics, WalTotals};
+use super::metrics::{ReplicaMetrics, TopicMetrics, WalTotals};
 use super::outgoing::OutgoingQueue;
 use super::replication_quota::ReplicationQuotas;
 use super::upload_queue::UploadQueue;
@@ -38,11 +39,13 @@ pub struct ShardContext {
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) metrics: Arc<ReplicaMetrics>,
     pub(crate) wal_totals: WalTotals,
+    /// The handles that the partitions of each topic share. An entry may outlive them.
+    topic_metrics: RefCell<HashMap<String, Weak<TopicMetrics>>>,
     pub(crate) metadata: MetadataCache,
     pub lifecycle: Lifecycle,
     /// When the broker sent the last heartbeat that found it unfenced, as far as this shard knows.
     pub(crate) unfenced_at: Cell<Option<Instant>>,
-    tail_memory: Rc<TailMemory>,
+    pub tail_memory: Rc<TailMemory>,
     pub producer_memory: Rc<ProducerMemory>,
     open_files: Rc<OpenFiles>,
     search_permit: Rc<Semaphore>,
@@ -86,6 +89,7 @@ impl ShardContext {
             shard_id,
             producer_memory: ProducerMemory::new(producer_budget),
             wal_totals: metrics.wal_totals(),
+            topic_metrics: RefCell::default(),
             metrics,
             metadata: MetadataCache::new(config.clone()),
             lifecycle: Lifecycle::default(),
@@ -162,6 +166,22 @@ impl ShardContext {
             journal: log_dir.journal.clone(),
             search_permit: self.search_permit.clone(),
         }
+    }
+
+    pub(crate) fn topic_metrics(&self, topic: &str) -> Rc<TopicMetrics> {
+        let mut by_topic = self.topic_metrics.borrow_mut();
+        if let Some(metrics) = by_topic.get(topic).and_then(Weak::upgrade) {
+            return metrics;
+        }
+        if by_topic.len() == by_topic.capacity() {
+            // Reserving keeps the amortized cost constant.
+            by_topic.retain(|_, metrics| metrics.strong_count() > 0);
+            let live = by_topic.len();
+            by_topic.reserve(live);
+        }
+        let metrics = Rc::new(self.metrics.for_topic(topic));
+        by_topic.insert(topic.to_owned(), Rc::downgrade(&metrics));
+        metrics
     }
 
     /// Derives the config of a local log from that of its topic.

@@ -111,7 +111,7 @@ impl Drop for TopicSeriesGuard {
 }
 
 declare_metrics! {
-    /// The counters of one topic. Each partition keeps its own handles, so counting takes no lock.
+    /// The counters of one topic. Each shard keeps its own handles, so counting takes no lock.
     pub struct TopicMetrics in TopicFamilies {
         /// Comes first, so that the series cannot be removed while the other fields are looked up.
         pub guard: TopicSeriesGuard,

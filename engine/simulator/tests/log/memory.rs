@@ -93,8 +93,8 @@ fn read_cache_borrows_unused_memory_and_returns_it_to_the_tails() {
     };
     let cached_mib = || cluster.metric("sakia_read_cache_bytes", "") >> 20;
     write();
-    // The tail of an idle log is released.
-    cluster.world.run_for(TIMEOUT);
+    // The tail of an idle log is released, and later its memory.
+    cluster.world.run_for(Duration::from_mins(16));
     cluster.with_client("reader", async move |kafka| {
         let (id, _) = kafka.partition("orders", 0).await.expect("metadata should be available");
         for offset in 0..BATCHES {

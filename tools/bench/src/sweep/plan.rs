@@ -196,7 +196,7 @@ impl Plan {
         settings::validate(&workload, true)?;
 
         let partitions = u64::from_usize(workload.topics.count) * u64::from(workload.topics.partitions);
-        let journals = u64::from_usize(shards_max * defaults.journal_bytes);
+        let journals = u64::from_usize(shards_max * defaults.memory.default_journal_bytes(shards_max));
         properties.extend(retention(free_bytes, journals, partitions)?);
         // Retention does not bound the objects of the bundled bucket in time, or a topic with a retention of its own.
         let has_own_retention = ["retention.bytes", "segment.bytes", "internal.segment.bytes", "cleanup.policy"]

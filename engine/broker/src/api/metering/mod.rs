@@ -18,7 +18,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Instant, now};
+use sakia_io::{Instant, poll_started_at};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::produce_view::ProduceView;
 use sakia_remote::cost::ZoneRelation;
@@ -46,7 +46,7 @@ pub(super) struct ConnectionMeter {
 impl ConnectionMeter {
     /// Begins to measure a produce request of `bytes` bytes that contains `batches` batches.
     fn begin_produce(self: &Rc<Self>, zone: ZoneRelation, batches: usize, bytes: usize) -> MeteredProduce {
-        let started_at = now();
+        let started_at = poll_started_at();
         let mut detector = self.detector.borrow_mut();
         detector.on_request(started_at.as_duration());
         let counts = Counts {
@@ -70,7 +70,7 @@ pub(super) struct MeteredProduce {
 
 impl MeteredProduce {
     fn complete(self, shape: RequestShape, path: ReplicationPath) {
-        let completed_at = now();
+        let completed_at = poll_started_at();
         let latency = completed_at - self.started_at;
         let mut detector = self.connection.detector.borrow_mut();
         let limited = detector.on_response(shape, path, latency, completed_at.as_duration());

@@ -24,7 +24,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use sakia_io::now;
+use sakia_io::prefetch::{Prefetch, prefetch_leaf};
+use sakia_io::{now, poll_started_at};
 use sakia_log::{AppendError, AppendOrigin};
 use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::image::PartitionImage;
@@ -36,7 +37,6 @@ use sakia_replication::follower_fetching::{RedirectTracker, preferred_replica};
 use sakia_replication::read_replicas::ReadReplicaTracker;
 use sakia_replication::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState};
 use tracing::info;
-use usize_cast::FromUsize;
 
 use super::lag::TimestampCache;
 use super::messages::{Acks, ProduceAck};
@@ -72,6 +72,19 @@ pub struct Leader {
 
     pub(crate) mirror: MirrorTracker,
     pub(super) timestamps: TimestampCache,
+}
+
+/// Leaves out the parts that an append does not touch.
+impl Prefetch for Box<Leader> {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        prefetch_leaf(&self.state, depth);
+        prefetch_leaf(&self.wal, depth);
+        prefetch_leaf(&self.read_replicas, depth);
+        if depth == 1 {
+            self.state.followers().iter().for_each(|follower| prefetch_leaf(follower, 0));
+        }
+    }
 }
 
 /// A leader's replica counts, for metrics.
@@ -274,9 +287,7 @@ impl Leader {
         } else {
             replica.log.append_as_leader(batch, self.epoch(), now_ms)?
         };
-        replica.metrics.bytes_in.add(u64::from_usize(batch.len()));
-        replica.add_work(batch.len());
-        replica.metrics.messages_in.add(u64::from(batch.header().record_count));
+        replica.record_append(batch.len(), batch.header().record_count);
         self.wal.schedule_upload(replica);
         Ok(self.ack(replica, appended.base..appended.next, appended.log_append_time_ms))
     }
@@ -313,8 +324,11 @@ impl Leader {
 
     pub(super) fn on_written(&mut self, replica: &LocalReplica, written_offset: Offset) {
         let first_written = self.state.written_offset();
-        self.read_replicas.on_leader_write(first_written, clock());
-        replica.advance_high_watermark(self.state.on_written(written_offset, clock()));
+        let now = poll_started_at().as_duration();
+        if !self.read_replicas.is_empty() {
+            self.read_replicas.on_leader_write(first_written, now);
+        }
+        replica.advance_high_watermark(self.state.on_written(written_offset, now));
         // Followers that replicate through the remote WAL are woken when the object is published instead.
         if self.wal.is_sent_directly(first_written) && !self.state.followers().is_empty() {
             replica.wake_replica_fetches();

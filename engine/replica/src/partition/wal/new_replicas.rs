@@ -92,7 +92,7 @@ impl ReplicaFills {
             return None;
         }
         let plan = fill.plan(fetch, context, budget);
-        fill.keep_pace(replica.metrics.bytes_in.local_value(), memory_bytes, context.fallback_after, context.now);
+        fill.keep_pace(replica.throughput.produced_bytes.get(), memory_bytes, context.fallback_after, context.now);
         schedule(fill, replica);
         Some(plan)
     }
