@@ -29,6 +29,9 @@ use crate::topic_ref::TopicRef;
 
 const ENDPOINTS_FROM: i16 = 16;
 
+/// The most that an entry takes without its records, aborted transactions and tagged fields.
+const PARTITION_FIELD_BYTES: usize = 42;
+
 /// The fields of a Fetch response that precede the topics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FetchResponseStart {
@@ -185,6 +188,8 @@ impl FetchResponseWriter {
         }
         self.out.length(Some(partition_count))?;
         self.partitions_left = partition_count;
+        self.out.buffer_mut().reserve(partition_count * PARTITION_FIELD_BYTES);
+        self.chunks.reserve(2 * partition_count + 1);
         if partition_count == 0 {
             self.out.no_tagged();
         }

@@ -7,11 +7,10 @@
 //!
 //! A consumer's fetch reserves handler memory for its entries, and stops waiting when other requests need that memory.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Instant, OneshotSender, now, random_u64, release_free_memory};
+use sakia_io::{Instant, now, random_u64, release_free_memory};
 use sakia_network::connection::{LocalFuture, Request, Response, SendPriority};
 use sakia_network::handler_memory::ELEMENT_BYTES;
 use sakia_network::response_memory::ResponsePermit;
@@ -26,9 +25,7 @@ use sakia_replica::fetch_session::{
     ConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, ResponsePartition, is_full_fetch,
 };
 use sakia_replica::pacing::pace;
-use sakia_replica::partition::messages::{ConsumerFetchParams, FetchPartitionData, PartitionRead, ReadStatus};
-use sakia_replica::placement::{Access, ShardId};
-use sakia_replica::replica_manager::messages::ReplicaMessage;
+use sakia_replica::partition::messages::{ConsumerFetchParams, FetchPartitionData, ReadStatus};
 
 use super::authorization::authorize_replica_fetch;
 use super::client_software::recovers_from_follower_failure;
@@ -309,41 +306,6 @@ fn is_rejected_before_read(error: ErrorCode) -> bool {
         error,
         ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId | ErrorCode::TopicAuthorizationFailed
     )
-}
-
-/// Sends each shard a request for its reads, with an equal share of `bytes_max`, and returns one result per read. The
-/// reads of a shard that is stopping fail with `NOT_LEADER_OR_FOLLOWER`.
-pub(super) async fn read_on_shards<T: Send + From<FetchPartitionData>>(
-    context: &ApiContext,
-    reads: &[PartitionRead],
-    bytes_max: usize,
-    request: impl Fn(Vec<PartitionRead>, usize, OneshotSender<Vec<T>>) -> ReplicaMessage,
-) -> Vec<T> {
-    // The guard is held until the reads have completed, because they look up their partitions one by one.
-    let _route = context.replicas.placement.enter(Access::Read, |key| reads.iter().any(|read| read.key == *key)).await;
-    let owner_of = |read: &PartitionRead| context.replicas.placement.owner(&read.key);
-    let mut by_shard: BTreeMap<ShardId, Vec<PartitionRead>> = BTreeMap::new();
-    for (position, read) in reads.iter().enumerate() {
-        pace(position).await;
-        by_shard.entry(owner_of(read)).or_default().push(read.clone());
-    }
-    let share = bytes_max / by_shard.len().max(1);
-    let mut responses = Vec::with_capacity(by_shard.len());
-    for (owner, reads) in by_shard {
-        responses.push((owner, context.replicas.send_request(owner, |reply| request(reads, share, reply)).await));
-    }
-    let mut results = Vec::with_capacity(reads.len());
-    for (owner, response) in responses {
-        if let Some(shard_results) = response.await {
-            results.extend(shard_results);
-        } else {
-            let failed = reads.iter().filter(|read| owner_of(read) == owner);
-            let error =
-                |read: &PartitionRead| FetchPartitionData::error(read.request_index, ErrorCode::NotLeaderOrFollower);
-            results.extend(failed.map(error).map(T::from));
-        }
-    }
-    results
 }
 
 /// Encodes a response, with the addresses of the leaders that it names (KIP-951).

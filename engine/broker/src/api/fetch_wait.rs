@@ -14,10 +14,10 @@ use sakia_network::connection::Request;
 use sakia_replica::fetch_session::{ConsumerSession, FetchKind};
 use sakia_replica::partition::FetchWaiter;
 use sakia_replica::partition::messages::{ConsumerFetchParams, ConsumerReadResult, PartitionRead, ReadStatus};
-use sakia_replica::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
+use sakia_replica::replica_manager::messages::ConsumerFetchRequest;
 
 use super::authorization::{authorize_read, review_session};
-use super::fetch::{CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN, FetchLimits, read_on_shards};
+use super::fetch::{CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN, FetchLimits};
 use super::{ApiContext, resolve_partition, resolve_topic};
 
 /// The smallest memory grant for a fetch that cannot get all it requested. If less is available, the fetch waits.
@@ -261,23 +261,20 @@ async fn read_for_consumer(
     consumer: &ConsumerFetchParams,
     waiter: Option<&FetchWaiter>,
 ) -> Vec<ConsumerReadResult> {
-    let request = |reads, bytes_max, is_first: bool, waiter, reply| {
+    let request = |reads, bytes_max, is_first: bool, waiter| {
         let at_least_one = if is_first && may_exceed { AtLeastOne::Yes } else { AtLeastOne::No };
-        let consumer = consumer.clone();
-        ReplicaMessage::ConsumerFetch(ConsumerFetchRequest { reads, bytes_max, at_least_one, consumer, waiter, reply })
+        ConsumerFetchRequest { reads, bytes_max, at_least_one, consumer: consumer.clone(), waiter }
     };
-    let mut results: Vec<ConsumerReadResult> =
-        read_on_shards(context, reads, bytes_max, |shard_reads, share, reply| {
-            let has_first_read = shard_reads[0].request_index == reads[0].request_index;
-            request(shard_reads, share, has_first_read, waiter.cloned(), reply)
-        })
-        .await;
+    let shard_request = |shard_reads: Vec<PartitionRead>, share| {
+        let has_first_read = shard_reads[0].request_index == reads[0].request_index;
+        request(shard_reads, share, has_first_read, waiter.cloned())
+    };
+    let mut results = context.replicas.read_on_shards(reads, bytes_max, shard_request).await;
     if results.iter().all(|result| result.data.records.is_empty())
         && let Some((read, position)) = first_withheld(reads, &results)
     {
-        let retried = read_on_shards(context, std::slice::from_ref(read), bytes_max, |reads, bytes_max, reply| {
-            request(reads, bytes_max, true, None, reply)
-        });
+        let retry = |reads, bytes_max| request(reads, bytes_max, true, None);
+        let retried = context.replicas.read_on_shards(std::slice::from_ref(read), bytes_max, retry);
         results.splice(position..=position, retried.await);
     }
     results

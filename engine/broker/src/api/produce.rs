@@ -41,7 +41,7 @@ use sakia_replica::partition::messages::{
     Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck, ReplicationPath,
 };
 use sakia_replica::partition::relay_route::{ProduceRoute, RelayStamp};
-use sakia_replica::placement::{Access, ShardId};
+use sakia_replica::placement::{Access, ByShard};
 use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 use sakia_wal::relay::RelayConnection;
 use smallvec::SmallVec;
@@ -167,9 +167,7 @@ impl PendingProduce {
 struct Dispatcher<'a> {
     context: &'a ApiContext,
     timeout: Duration,
-    /// The number of batches that each shard is expected to get.
-    reserved_batches: usize,
-    by_shard: SmallVec<[(ShardId, Vec<AppendBatch>); 4]>,
+    by_shard: ByShard<AppendBatch>,
     /// The number and the size of the batches in `by_shard`.
     batch_count: usize,
     batch_bytes: usize,
@@ -195,13 +193,9 @@ impl Dispatcher<'_> {
             }
         };
         let owner = self.context.replicas.placement.owner(&key);
-        let slot = self.by_shard.binary_search_by_key(&owner, |(shard, _)| *shard).unwrap_or_else(|slot| {
-            self.by_shard.insert(slot, (owner, Vec::with_capacity(self.reserved_batches)));
-            slot
-        });
         self.batch_count += 1;
         self.batch_bytes += batch.len();
-        self.by_shard[slot].1.push(AppendBatch { request_index, key, batch, origin });
+        self.by_shard.push(owner, AppendBatch { request_index, key, batch, origin });
     }
 
     fn is_full(&self) -> bool {
@@ -211,11 +205,11 @@ impl Dispatcher<'_> {
     /// Sends the collected batches to their shards, or drops them if the request is rejected.
     async fn send(&mut self, pending: &mut PendingProduce) {
         if self.request_error.is_some() {
-            self.by_shard.clear();
+            self.by_shard = ByShard::default();
         }
         self.batch_count = 0;
         self.batch_bytes = 0;
-        for (owner, batches) in std::mem::take(&mut self.by_shard) {
+        for (owner, batches) in self.by_shard.take() {
             let (reply, receiver) = oneshot();
             let is_limited = pending.shape.needs_direct_replication();
             let route = pending.route.clone();
@@ -379,8 +373,7 @@ async fn dispatch_batches(
     let mut dispatcher = Dispatcher {
         context,
         timeout: Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0)),
-        reserved_batches: view.partition_count().min(DISPATCH_BATCHES_MAX).div_ceil(placement.shard_count()),
-        by_shard: SmallVec::new(),
+        by_shard: ByShard::expecting(view.partition_count().min(DISPATCH_BATCHES_MAX), placement.shard_count()),
         batch_count: 0,
         batch_bytes: 0,
         request_error,

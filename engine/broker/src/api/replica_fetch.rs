@@ -26,7 +26,7 @@ use sakia_replica::fetch_session::{
     ReplicaSession, ReplicaSessionSlot, ResponsePartition, SessionTopic, TooManyPartitions,
 };
 use sakia_replica::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
-use sakia_replica::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
+use sakia_replica::replica_manager::messages::ReplicaFetchRequest;
 use sakia_replication::IndexedSlice;
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
 use sakia_replication::limits::InFlightLimit;
@@ -34,7 +34,7 @@ use sakia_replication::read_ahead::ReadAheadLimit;
 use usize_cast::IntoUsize;
 
 use super::ApiContext;
-use super::fetch::{FetchLimits, FetchResponseBody, encode_fetch_response, read_on_shards};
+use super::fetch::{FetchLimits, FetchResponseBody, encode_fetch_response};
 
 /// How long a fetch is delayed when there is nothing to send but a new high watermark (R9).
 const HIGH_WATERMARK_UPDATE_DELAY: Duration = Duration::from_millis(5);
@@ -174,13 +174,11 @@ async fn wait_for_results(
         replica.read_ahead_limit = session.state.read_ahead.limit();
         replica.paced_partitions = session.paced_partitions();
         let reads = session.take_reads(limits.bytes_max, now());
-        let mut latest: Vec<ReplicaReadResult> =
-            read_on_shards(context, &reads, limits.bytes_max, |reads, bytes_max, reply| {
-                let replica = replica.clone();
-                let waiter = session.waiter.clone();
-                ReplicaMessage::ReplicaFetch(ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply })
-            })
-            .await;
+        let shard_request = |reads, bytes_max| {
+            let waiter = session.waiter.clone();
+            ReplicaFetchRequest { reads, bytes_max, replica: replica.clone(), waiter }
+        };
+        let mut latest = context.replicas.read_on_shards(&reads, limits.bytes_max, shard_request).await;
         session.on_results(&latest);
         let lagging = latest.iter().filter_map(|result| result.missing_objects);
         let period = context.replicas.config.wal.fallback_after;

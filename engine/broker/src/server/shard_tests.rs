@@ -409,21 +409,15 @@ impl TestBroker {
         match reader {
             Reader::Consumer(consumer) => {
                 let (reply, response) = oneshot();
-                let request = ConsumerFetchRequest {
-                    reads,
-                    bytes_max,
-                    at_least_one: AtLeastOne::Yes,
-                    consumer,
-                    waiter: None,
-                    reply,
-                };
-                self.send(shard, ReplicaMessage::ConsumerFetch(request)).await;
+                let request =
+                    ConsumerFetchRequest { reads, bytes_max, at_least_one: AtLeastOne::Yes, consumer, waiter: None };
+                self.send(shard, ReplicaMessage::ConsumerFetch { request, reply }).await;
                 response.await.expect("the shard stopped").remove(0).data
             }
             Reader::Replica(replica) => {
                 let (reply, response) = oneshot();
-                let request = ReplicaFetchRequest { reads, bytes_max, replica, waiter: Default::default(), reply };
-                self.send(shard, ReplicaMessage::ReplicaFetch(request)).await;
+                let request = ReplicaFetchRequest { reads, bytes_max, replica, waiter: Default::default() };
+                self.send(shard, ReplicaMessage::ReplicaFetch { request, reply }).await;
                 response.await.expect("the shard stopped").remove(0).data
             }
         }
@@ -1407,12 +1401,11 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
             at_least_one: AtLeastOne::Yes,
             consumer: consumer_params(None),
             waiter: None,
-            reply,
         };
         disk.slow(LATENCY);
         disk.take_read_counts();
         let started = now();
-        broker.send(1, ReplicaMessage::ConsumerFetch(request)).await;
+        broker.send(1, ReplicaMessage::ConsumerFetch { request, reply }).await;
         let results = response.await.expect("the shard stopped");
         let batches: Vec<_> = results.iter().map(|result| result.data.record_bytes() / batch_len).collect();
         assert_eq!(batches, [10, 10, 10, 10, 10, 5, 0, 0]);

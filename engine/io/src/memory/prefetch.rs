@@ -59,6 +59,12 @@ pub fn prefetch_next_slot<T>(elements: &[T], depth: usize) {
     }
 }
 
+/// Starts to load the first few cache lines of `elements`.
+#[inline(always)]
+pub fn prefetch_slice<T>(elements: &[T]) {
+    prefetch_bytes(elements.as_ptr().cast(), size_of_val(elements).min(4 * CACHE_LINE_BYTES));
+}
+
 /// Starts to load the cache lines of a range of addresses, which need not be valid.
 #[inline(always)]
 pub(super) fn prefetch_bytes(start: *const u8, len: usize) {

@@ -145,6 +145,9 @@ impl Prefetch for Parts {
         self.epochs.prefetch(depth);
         self.store.prefetch(depth);
         self.writer.prefetch(depth);
+        if let Ok(producers) = self.producers.try_borrow() {
+            producers.state.prefetch(depth);
+        }
     }
 }
 

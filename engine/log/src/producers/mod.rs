@@ -30,6 +30,7 @@ pub mod txn_index;
 use std::collections::BTreeMap;
 
 use sakia_io::blocking;
+use sakia_io::prefetch::Prefetch;
 use sakia_protocol::batch::{BatchHeader, BatchProducer};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
@@ -205,6 +206,13 @@ pub struct ProducerState {
     open: BTreeMap<Offset, ProducerId>,
     /// The sum of [`ProducerEntry::snapshot_entries`].
     snapshot_entries: usize,
+}
+
+impl Prefetch for ProducerState {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        self.entries.prefetch(depth);
+    }
 }
 
 impl ProducerState {

@@ -18,6 +18,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use sakia_io::prefetch::{Prefetch, prefetch_leaf, prefetch_slice};
 use sakia_protocol::batch::{read_varlong, write_varlong};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
 use smallvec::SmallVec;
@@ -117,6 +118,24 @@ impl ProducerTable {
         for removed in self.pages.splice(numbers, replacement.into_iter().map(Arc::new)) {
             self.len -= removed.ids.len();
             self.page_bytes -= removed.bytes();
+        }
+    }
+}
+
+/// Covers the only page that most partitions have.
+impl Prefetch for ProducerTable {
+    #[inline(always)]
+    fn prefetch(&self, depth: usize) {
+        let [page] = &self.pages[..] else { return };
+        match depth {
+            0 => prefetch_slice(&self.pages),
+            1 => prefetch_leaf::<Page>(page, 0),
+            2 => {
+                prefetch_slice(&page.ids);
+                prefetch_slice(&page.ends);
+                prefetch_slice(&page.entries);
+            }
+            _ => {}
         }
     }
 }

@@ -49,7 +49,10 @@ struct Shared {
     closed: Cell<bool>,
     /// Notified when a response arrives or the connection closes.
     slot_freed: Notify,
-    /// Notified when a request is sent or the connection closes, so that deadlines are checked again.
+    /// When the deadlines are next checked. A response does not postpone this, so a steady stream of requests needs
+    /// one timer per timeout period.
+    next_check: Cell<Option<Instant>>,
+    /// Notified when a request must be checked sooner, or the connection closes.
     deadlines_changed: Notify,
 }
 
@@ -91,6 +94,7 @@ impl PeerConnection {
             in_flight: RefCell::new(BTreeMap::new()),
             closed: Cell::new(false),
             slot_freed: Notify::default(),
+            next_check: Cell::new(None),
             deadlines_changed: Notify::default(),
         });
         let reader = spawn(class, shared.clone().run(host_moved));
@@ -170,7 +174,9 @@ impl PeerConnection {
         let request = InFlightRequest { deadline, sent_at, limit, reply };
         let earlier = shared.in_flight.borrow_mut().insert(correlation_id, request);
         assert!(earlier.is_none(), "correlation ID {correlation_id} is already in flight");
-        shared.deadlines_changed.notify();
+        if shared.next_check.get().is_none_or(|next_check| sent_at + limit < next_check) {
+            shared.deadlines_changed.notify();
+        }
         // An incomplete send leaves the stream in the middle of a frame.
         if !matches!(timeout(limit, shared.transport.send(frame)).await, Ok(Ok(()))) {
             shared.close();
@@ -264,6 +270,7 @@ impl Shared {
         while !self.closed.get() {
             let expiry = |sent: &InFlightRequest| sent.connection_deadline(self.progress.get());
             let earliest = self.in_flight.borrow().values().map(expiry).min();
+            self.next_check.set(earliest);
             match earliest {
                 None => self.deadlines_changed.wait().await,
                 Some(deadline) if deadline <= now() => return,

@@ -38,7 +38,7 @@ pub struct ConsumerSession {
     next_position: usize,
     isolation: Isolation,
     rack: Option<Arc<str>>,
-    /// The results of the current fetch's earlier attempts, for the partitions that were caught up.
+    /// The results of the current fetch's earlier attempts, for the caught-up partitions that it must list.
     deferred: BTreeMap<usize, FetchPartitionData>,
     /// The most record bytes that an earlier attempt of the current fetch has read, for the partitions that had any.
     counted_bytes: BTreeMap<usize, usize>,
@@ -193,7 +193,12 @@ impl ConsumerSession {
                 let counted = self.counted_bytes.entry(data.request_index).or_default();
                 *counted = data.record_bytes().max(*counted);
             }
-            if status == ReadStatus::CaughtUp {
+            if status != ReadStatus::CaughtUp {
+                continue;
+            }
+            if self.is_incremental && !self.partitions[&data.request_index].has_news(&data) {
+                self.deferred.remove(&data.request_index);
+            } else {
                 self.deferred.insert(data.request_index, data);
             }
         }
@@ -223,9 +228,10 @@ impl ConsumerSession {
         for (position, data) in results.into_iter().enumerate() {
             pace(position).await;
             let partition = self.partitions.get_mut(&data.request_index).expect("only session partitions are read");
-            if !partition.record_response(&data) && self.is_incremental {
+            if self.is_incremental && !partition.has_news(&data) {
                 continue;
             }
+            partition.last_sent = data.high_watermark.zip(data.log_start_offset);
             if self.is_incremental && !data.records.is_empty() {
                 self.next_position += 1;
                 partition.position = self.next_position;
@@ -244,10 +250,9 @@ impl ConsumerSession {
 }
 
 impl CachedPartition {
-    /// Records a result as sent, and returns whether an incremental response must list it.
-    fn record_response(&mut self, data: &FetchPartitionData) -> bool {
-        let watermarks = data.high_watermark.zip(data.log_start_offset);
-        std::mem::replace(&mut self.last_sent, watermarks) != watermarks
+    /// Returns whether an incremental response must list this result.
+    fn has_news(&self, data: &FetchPartitionData) -> bool {
+        self.last_sent != data.high_watermark.zip(data.log_start_offset)
             || !data.records.is_empty()
             || data.error != ErrorCode::None
             || data.preferred_replica.is_some()

@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | this one | The table of owners |
 //! | `balance` | Choosing a shard for a new partition, and choosing partitions to move |
+//! | `by_shard` | Grouping the parts of a request by their shards |
 //! | `router` | A shard's copy of the table, and the requests that wait while a partition moves |
 //!
 //! The control thread owns the table (`cluster::placement`), and sends it to the shards before the metadata that needs
 //! it. The table is not persisted.
 
 pub(crate) mod balance;
+mod by_shard;
 mod router;
 
 use std::collections::BTreeMap;
@@ -18,6 +20,7 @@ use std::sync::Arc;
 use sakia_protocol::ids::{BrokerId, TopicId, TopicIdPartition};
 use usize_cast::IntoUsize;
 
+pub use by_shard::ByShard;
 pub use router::Access;
 pub(crate) use router::Router;
 

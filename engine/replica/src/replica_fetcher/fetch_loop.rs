@@ -37,7 +37,7 @@ use super::fetch_session::ReplicaFetchSession;
 use super::partitions::{FetchedPartition, INITIAL_PARTITION_BACKOFF};
 use super::{Fetcher, FetcherContext};
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
-use crate::placement::ShardId;
+use crate::placement::ByShard;
 use crate::replica_manager::messages::ReplicaMessage;
 use crate::shard::fetcher_updates::PartitionFetchState;
 
@@ -71,7 +71,7 @@ const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of results in one message. A shard yields only between messages.
 const RESULTS_PER_MESSAGE_MAX: usize = 256;
 
-type ResultsByShard = BTreeMap<ShardId, Vec<FollowerFetchResult>>;
+type ResultsByShard = ByShard<FollowerFetchResult>;
 
 /// A fetch in flight and the session that its response refers to.
 struct InFlightFetch {
@@ -336,7 +336,9 @@ async fn handle_response(
     if response.error_code != ErrorCode::None.code() {
         return Err(SessionError::Rejected(ErrorCode::from_wire(response.error_code)));
     }
-    let mut by_shard = ResultsByShard::new();
+    // Most partitions of a response have both records and a new high watermark.
+    let entries: usize = response.responses.iter().map(|topic| topic.partitions.len()).sum();
+    let mut by_shard = ResultsByShard::expecting(2 * entries, fetcher.replicas().placement.shard_count());
     if let Some(wal) = &response.sakia_wal {
         let wal = WalResponse::decode(wal)?;
         for update in &wal.updates {
@@ -377,11 +379,11 @@ async fn handle_response(
 /// Adds a result, tagged with the generation that requested it (R7).
 fn add_result(by_shard: &mut ResultsByShard, fetch_state: &PartitionFetchState, data: FetchedData) {
     let PartitionFetchState { key, shard, generation, .. } = *fetch_state;
-    by_shard.entry(shard).or_default().push(FollowerFetchResult { key, generation, data });
+    by_shard.push(shard, FollowerFetchResult { key, generation, data });
 }
 
-async fn deliver(fetcher: &Fetcher, by_shard: ResultsByShard) {
-    for (owner, results) in by_shard {
+async fn deliver(fetcher: &Fetcher, mut by_shard: ResultsByShard) {
+    for (owner, results) in by_shard.take() {
         let mut results = results.into_iter();
         while results.len() > RESULTS_PER_MESSAGE_MAX {
             let part = results.by_ref().take(RESULTS_PER_MESSAGE_MAX).collect();
@@ -394,7 +396,7 @@ async fn deliver(fetcher: &Fetcher, by_shard: ResultsByShard) {
 
 /// Notifies all partitions that the leader is unavailable. The next session resends their high watermarks.
 async fn notify_leader_unavailable(fetcher: &Fetcher) {
-    let mut by_shard = ResultsByShard::new();
+    let mut by_shard = ResultsByShard::default();
     for FetchedPartition { fetch_state, .. } in fetcher.partitions.borrow().iter() {
         add_result(&mut by_shard, fetch_state, FetchedData::LeaderUnavailable);
     }
@@ -481,7 +483,7 @@ async fn fetch_log_bounds(fetcher: &Fetcher, peer: &PeerClient, states: &[Partit
     let local_log_starts = list_offsets(fetcher, peer, states, EARLIEST_LOCAL).await;
     let last_tiered = list_offsets(fetcher, peer, states, LATEST_TIERED).await;
     let ends = list_offsets(fetcher, peer, states, LATEST).await;
-    let mut by_shard = ResultsByShard::new();
+    let mut by_shard = ResultsByShard::default();
     let mut unknown = 0_usize;
     for fetch_state in states {
         let key = &fetch_state.key;

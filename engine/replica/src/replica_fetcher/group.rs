@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Task, TaskPriority, now, sleep, spawn};
+use sakia_io::{Task, TaskPriority, poll_started_at, sleep, spawn};
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_replication::catch_up::DIRECT_PERIODS;
 
@@ -45,7 +45,7 @@ impl FetcherGroup {
         match message {
             FetcherMessage::Follow(fetch_state) => {
                 let fetcher = self.fetcher_for(&fetch_state.key);
-                fetcher.partitions.borrow_mut().follow(fetch_state, now());
+                fetcher.partitions.borrow_mut().follow(fetch_state, poll_started_at());
                 fetcher.state_changed.notify();
             }
             FetcherMessage::Unfollow { key, generation } => {

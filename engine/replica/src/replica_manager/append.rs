@@ -29,7 +29,7 @@ use super::messages::{AppendBatch, AppendRequest, ReplicaMessage, TxnBatch, Veri
 use crate::partition::messages::{Acks, PartitionError};
 use crate::partition::relay_route::ProduceRoute;
 use crate::partition::{AckListener, Backpressure, LeaderAppendError, Partition};
-use crate::placement::{Access, ShardId};
+use crate::placement::{Access, ByShard};
 
 /// How often a queue of blocked batches is checked for expired requests and for the end of the leadership.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -292,11 +292,11 @@ impl ReplicaManager {
         {
             let includes = |key: &TopicIdPartition| batches.iter().any(|batch| batch.key == *key);
             let _route = self.placement.enter(Access::Append, includes).await;
-            let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+            let mut by_shard = ByShard::default();
             for (index, batch) in batches.iter().enumerate() {
-                by_shard.entry(self.placement.owner(&batch.key)).or_default().push(index);
+                by_shard.push(self.placement.owner(&batch.key), index);
             }
-            for (owner, indexes) in by_shard {
+            for (owner, indexes) in by_shard.take() {
                 let batches = indexes.iter().map(|index| batches[*index]).collect();
                 let response =
                     self.send_request(owner, |reply| ReplicaMessage::BeginVerification { batches, reply }).await;

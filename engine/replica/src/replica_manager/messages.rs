@@ -42,9 +42,9 @@ pub enum ReplicaMessage {
     /// Reports the state of a mirror to the leader of a partition.
     MirrorHeartbeat { key: TopicIdPartition, progress: MirrorProgress, reply: OneshotSender<Result<(), ErrorCode>> },
     /// Makes one attempt of a consumer's fetch, without waiting for new records.
-    ConsumerFetch(ConsumerFetchRequest),
+    ConsumerFetch { request: ConsumerFetchRequest, reply: OneshotSender<Vec<ConsumerReadResult>> },
     /// Makes one attempt of a follower's fetch, and records the follower's progress.
-    ReplicaFetch(ReplicaFetchRequest),
+    ReplicaFetch { request: ReplicaFetchRequest, reply: OneshotSender<Vec<ReplicaReadResult>> },
     /// Looks up an offset or the end of a leader epoch.
     QueryOffset {
         key: TopicIdPartition,
@@ -143,8 +143,6 @@ pub struct ConsumerFetchRequest {
     pub consumer: ConsumerFetchParams,
     /// Learns of the next change of each partition. `None` if the fetch has no session and will not wait.
     pub waiter: Option<FetchWaiter>,
-    /// Receives one result per read, in order.
-    pub reply: OneshotSender<Vec<ConsumerReadResult>>,
 }
 
 /// The reads of one replica fetch that belong to one shard.
@@ -156,8 +154,6 @@ pub struct ReplicaFetchRequest {
     pub replica: ReplicaFetchParams,
     /// Learns of the next change of each partition.
     pub waiter: FetchWaiter,
-    /// Receives one result per read, in order.
-    pub reply: OneshotSender<Vec<ReplicaReadResult>>,
 }
 
 /// One shard's contribution to the checkpoint files of one log directory.

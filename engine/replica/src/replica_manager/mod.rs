@@ -43,6 +43,7 @@ mod target_role;
 mod tests;
 
 pub use describe::{ReplicaQuery, merge_topic_replicas};
+pub use fetch::ShardRead;
 pub use listener::ReplicaListener;
 pub use maintenance::PARTITIONS_PER_YIELD;
 pub use peers::PeerPool;
@@ -312,8 +313,7 @@ impl ReplicaManager {
     /// Handles a request for this shard's partitions without waiting. It does everything that must happen in message
     /// order, such as appending, and leaves the rest to other tasks.
     pub fn handle(self: &Rc<Self>, message: ReplicaMessage) {
-        if let ReplicaMessage::Produce(_) | ReplicaMessage::ReplicaFetch(_) | ReplicaMessage::FetchResults(_) = message
-        {
+        if let ReplicaMessage::Produce(_) | ReplicaMessage::FetchResults(_) = message {
             self.note_write_traffic();
         }
         match message {
@@ -341,12 +341,8 @@ impl ReplicaManager {
                 });
                 let _ = reply.send(result);
             }
-            ReplicaMessage::ConsumerFetch(request) => {
-                spawn(TaskPriority::Foreground, self.clone().fetch_for_consumer(request)).detach()
-            }
-            ReplicaMessage::ReplicaFetch(request) => {
-                spawn(TaskPriority::Foreground, self.clone().fetch_for_replica(request)).detach()
-            }
+            ReplicaMessage::ConsumerFetch { request, reply } => respond_later(reply, request.read(self.clone())),
+            ReplicaMessage::ReplicaFetch { request, reply } => respond_later(reply, request.read(self.clone())),
             ReplicaMessage::FetchResults(results) => follower::apply_fetch_results(&self.partitions, results),
             ReplicaMessage::QueryOffset { key, current_leader_epoch, query, reply } => {
                 let partition = self.logs.partition_or_error(&key).map_err(PartitionError::code);
@@ -446,7 +442,8 @@ impl RouteMetrics {
     }
 
     fn record(&self, message: &ReplicaMessage, is_local: bool) {
-        if let ReplicaMessage::Produce(_) | ReplicaMessage::ConsumerFetch(_) | ReplicaMessage::ReplicaFetch(_) = message
+        if let ReplicaMessage::Produce(_) | ReplicaMessage::ConsumerFetch { .. } | ReplicaMessage::ReplicaFetch { .. } =
+            message
         {
             let counter = if is_local { &self.local } else { &self.cross_shard };
             counter.increment();
