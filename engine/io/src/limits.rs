@@ -61,6 +61,11 @@ pub const MAPPED_BYTES_MIN: usize = 256 << 10;
 pub const READ_BYTES_MAX: usize = 1 << 30;
 /// The number of free 2 MiB regions that an arena always keeps. Further regions are returned to the OS.
 pub const FREE_REGIONS_MAX: usize = 8;
+/// Spare memory that an arena has not needed for this long is returned to the OS. In a virtual machine, mapping memory
+/// can cost more CPU time than filling it with records, so a load that pauses must not have to repeat that.
+pub const SPARE_TIMEOUT: Duration = Duration::from_mins(5);
+/// The most regions that an arena returns at once after that time, because its shard does nothing else meanwhile.
+pub const EXPIRED_REGIONS_PER_TRIM: usize = 32;
 /// The most regions that an arena has prefaulted ahead of their use. An arena that grows faster faults in its own.
 pub const PREFAULTED_REGIONS_MAX: usize = 4;
 /// The capacity of the prefault thread's queue. When it is full, an arena requests its region again later.

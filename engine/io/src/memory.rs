@@ -31,7 +31,8 @@ use bytes::Bytes;
 use usize_cast::{FromUsize, IntoUsize};
 
 use self::prefetch::{Prefetch, prefetch_bytes};
-use crate::limits::{FREE_REGIONS_MAX, MAPPED_BYTES_MIN};
+use crate::instant::Instant;
+use crate::limits::{EXPIRED_REGIONS_PER_TRIM, FREE_REGIONS_MAX, MAPPED_BYTES_MIN, SPARE_TIMEOUT};
 pub use prefault::start_prefault_thread;
 
 /// The block size for direct I/O. File positions, lengths and buffer addresses are aligned to it.
@@ -76,8 +77,11 @@ struct PoolState {
     mapped_bytes: usize,
     /// The number of free regions above which a region is unmapped as soon as it becomes free.
     free_regions_max: usize,
-    /// The lowest number of free regions since the last call to `take_unused_bytes`.
+    /// The lowest number of free regions since `period_started_at`.
     unused_regions: usize,
+    period_started_at: Instant,
+    /// The number of regions that the previous period did not need, and that have yet to be unmapped.
+    expired_regions: usize,
     /// The number of regions that the prefault thread has yet to deliver, or `None` if the pool does not use it.
     prefaults_pending: Option<usize>,
 }
@@ -89,8 +93,8 @@ impl Arena {
         Self::with_spare(budget_bytes, 0)
     }
 
-    /// Creates an arena that keeps up to `spare_bytes` of freed memory mapped until [`Self::release_spare`] is called,
-    /// so that a load that varies does not fault the same memory in again.
+    /// Creates an arena that keeps up to `spare_bytes` of freed memory mapped, so that a load that varies does not fault
+    /// the same memory in again. Its owner must call [`Self::trim`] periodically.
     pub fn with_spare(budget_bytes: usize, spare_bytes: usize) -> Arena {
         let state = PoolState {
             in_use: 0,
@@ -99,6 +103,8 @@ impl Arena {
             mapped_bytes: 0,
             free_regions_max: FREE_REGIONS_MAX.max(spare_bytes / REGION),
             unused_regions: 0,
+            period_started_at: Instant::START,
+            expired_regions: 0,
             prefaults_pending: None,
         };
         Arena(Arc::new(Pool { budget: budget_bytes, state: Mutex::new(state) }))
@@ -138,18 +144,18 @@ impl Arena {
         (state.mapped_bytes - state.in_use).saturating_sub(FREE_REGIONS_MAX * REGION)
     }
 
-    /// Returns how much spare memory has not been needed since the previous call.
-    pub fn take_unused_bytes(&self) -> usize {
+    /// Returns spare memory to the OS if it has not been needed for a while, or takes the mappings above `limit_bytes`.
+    pub fn trim(&self, now: Instant, limit_bytes: usize) {
         let mut state = self.0.lock();
         let free_regions = state.free[ORDERS - 1].len();
-        std::mem::replace(&mut state.unused_regions, free_regions) * REGION
-    }
-
-    /// Returns up to `bytes` of spare memory to the OS.
-    pub fn release_spare(&self, bytes: usize) {
-        let mut state = self.0.lock();
-        let kept = state.free[ORDERS - 1].len().saturating_sub(bytes / REGION);
-        state.unmap_free_regions_above(kept.max(FREE_REGIONS_MAX));
+        if now - state.period_started_at >= SPARE_TIMEOUT {
+            state.period_started_at = now;
+            state.expired_regions = std::mem::replace(&mut state.unused_regions, free_regions);
+        }
+        let excess_regions = state.mapped_bytes.saturating_sub(limit_bytes).div_ceil(REGION);
+        let count = state.expired_regions.min(EXPIRED_REGIONS_PER_TRIM).max(excess_regions);
+        state.expired_regions = state.expired_regions.saturating_sub(count);
+        state.unmap_free_regions_above(free_regions.saturating_sub(count).max(FREE_REGIONS_MAX));
     }
 }
 

@@ -146,15 +146,25 @@ fn spare_regions_are_reused_and_released_once_they_stay_unused() {
     let arena = Arena::with_spare(100 * REGION, 30 * REGION);
     let use_regions = |count| drop((0..count).map(|_| arena.chunk(REGION).unwrap()).collect::<Vec<_>>());
     let mapped = || arena.0.lock().regions.len();
-    let release_unused = || {
-        arena.release_spare(arena.take_unused_bytes());
+    let trim_at = |periods: u32| {
+        arena.trim(Instant::START + SPARE_TIMEOUT * periods, usize::MAX);
         (arena.spare_bytes() > 0, mapped())
     };
     use_regions(40);
-    assert_eq!(release_unused(), (true, 30));
+    assert_eq!(trim_at(1), (true, 30));
     use_regions(20);
-    assert_eq!(release_unused(), (true, 20));
-    assert_eq!(release_unused(), (false, FREE_REGIONS_MAX));
+    assert_eq!(trim_at(1), (true, 30));
+    assert_eq!(trim_at(2), (true, 20));
+    assert_eq!(trim_at(3), (false, FREE_REGIONS_MAX));
+}
+
+#[test]
+fn spare_memory_above_a_lowered_limit_is_returned_at_once() {
+    let arena = Arena::with_spare(100 * REGION, 100 * REGION);
+    let _held = arena.chunk(REGION).unwrap();
+    drop((0..90).map(|_| arena.chunk(REGION).unwrap()).collect::<Vec<_>>());
+    arena.trim(Instant::START, 20 * REGION);
+    assert_eq!(arena.0.lock().mapped_bytes, 20 * REGION);
 }
 
 #[test]

@@ -46,7 +46,7 @@ const LOADS_FOR_PREFETCH_MAX: usize = 4 * DISK_READS_MAX;
 pub(crate) const CONSUMED_BYTES_MAX: usize = 32 << 20;
 
 /// An extent is dropped after it has been unused for between one and two of these intervals. This frees the read-ahead
-/// of readers that have left, and returns the memory of an idle cache to the operating system.
+/// of readers that have left.
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The kind of client that a cached read serves. Each kind has its own limit of disk reads in flight, so that lagging
@@ -222,7 +222,7 @@ impl ReadCache {
     pub fn new(capacity: usize, metrics: ReadCacheMetrics) -> Rc<Self> {
         Rc::new(Self {
             capacity: Cell::new(capacity),
-            arena: Arena::new(capacity),
+            arena: Arena::with_spare(capacity, capacity).prefaulted(),
             entries: RefCell::default(),
             loads: Cell::new(0),
             consumer_reads: Semaphore::new(DISK_READS_MAX),
@@ -238,13 +238,15 @@ impl ReadCache {
         self.arena.in_use()
     }
 
-    /// Changes the capacity, which must not exceed the initial one, and evicts extents accordingly.
+    /// Changes the capacity, which must not exceed the initial one, and evicts extents accordingly. The shard
+    /// calls this periodically, which also returns the memory that the cache no longer needs.
     pub fn set_capacity(&self, capacity: usize) {
         self.capacity.set(capacity);
         while self.in_use() > self.capacity.get() {
-            let Some(victim) = self.entries.borrow().next_victim() else { return };
+            let Some(victim) = self.entries.borrow().next_victim() else { break };
             self.remove(victim);
         }
+        self.arena.trim(now(), capacity);
     }
 
     fn admits(&self, len: usize, reason: LoadReason) -> bool {

@@ -28,13 +28,6 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a chunk stays in the cache at most.
 const CACHE_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Spare memory that is not needed for this long is returned to the OS. In a virtual machine, mapping memory can cost
-/// more CPU time than filling it with records, so a load that pauses must not have to repeat that.
-const SPARE_TIMEOUT: Duration = Duration::from_mins(5);
-
-/// The most memory that one sweep returns to the OS, because the shard does nothing else meanwhile.
-const RELEASED_BYTES_PER_SWEEP: usize = 64 << 20;
-
 /// How often exhausted memory is checked again. Leases are dropped on other threads, without a notification.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -203,8 +196,6 @@ impl TailMemory {
     }
 
     async fn run_sweep_loop(self: Rc<Self>) {
-        let mut period_start = now();
-        let mut unused_bytes = 0_usize;
         loop {
             sleep(SWEEP_INTERVAL).await;
             let now = now();
@@ -212,17 +203,10 @@ impl TailMemory {
                 self.evict_oldest();
             }
             self.active.borrow_mut().retain(|log| log.upgrade().is_some_and(|log| log.sweep(now)));
-            if now - period_start >= SPARE_TIMEOUT {
-                if self.spare_bytes() == 0 && self.active.borrow().is_empty() && self.cached.borrow().is_empty() {
-                    break;
-                }
-                period_start = now;
-                unused_bytes = self.arena.take_unused_bytes();
+            self.arena.trim(now, self.available_bytes.get());
+            if self.spare_bytes() == 0 && self.active.borrow().is_empty() && self.cached.borrow().is_empty() {
+                break;
             }
-            let lent_bytes = (self.in_use() + self.spare_bytes()).saturating_sub(self.available_bytes.get());
-            let released_bytes = unused_bytes.max(lent_bytes).min(RELEASED_BYTES_PER_SWEEP);
-            self.arena.release_spare(released_bytes);
-            unused_bytes = unused_bytes.saturating_sub(released_bytes);
         }
         self.is_sweeping.set(false);
     }
@@ -341,7 +325,7 @@ mod tests {
             for round in 1..=2 {
                 activity.mark_active();
                 activity.mark_active();
-                sleep(2 * SPARE_TIMEOUT).await;
+                sleep(2 * sakia_io::limits::SPARE_TIMEOUT).await;
                 assert_eq!(log.sweeps.get(), round);
                 assert!(!activity.memory.is_sweeping.get());
                 activity.since.set(None);
