@@ -19,6 +19,7 @@ macro_rules! number {
             /// # Panics
             /// If `value` is negative.
             #[must_use]
+            #[inline]
             pub const fn new(value: $inner) -> Self {
                 assert!(value >= 0, concat!(stringify!($name), " must not be negative"));
                 Self(value)
@@ -26,12 +27,14 @@ macro_rules! number {
 
             /// Converts a protocol field, mapping any negative value to `None`.
             #[must_use]
+            #[inline]
             pub const fn from_wire(value: $inner) -> Option<Self> {
                 if value < 0 { None } else { Some(Self(value)) }
             }
 
             /// Converts to a protocol field, mapping `None` to -1.
             #[must_use]
+            #[inline]
             pub fn to_wire(value: Option<Self>) -> $inner {
                 value.map_or(-1, |v| v.0)
             }
@@ -126,6 +129,7 @@ impl Offset {
     }
 
     /// Returns the offset minus one, or `None` for offset 0.
+    #[inline]
     pub fn previous(self) -> Option<Self> {
         Self::from_wire(self.0 - 1)
     }
@@ -155,6 +159,7 @@ impl PartitionEpoch {
 
 impl PartitionIndex {
     /// Returns the partition index as a `usize`, for indexing a list of partitions.
+    #[inline]
     pub fn index(self) -> usize {
         usize::try_from(self.0).expect("a partition index is not negative")
     }

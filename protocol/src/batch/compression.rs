@@ -52,6 +52,7 @@ impl Compression {
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
     /// Converts the three codec bits of the batch attributes, or returns `None` for an unknown codec.
+    #[inline]
     pub fn from_bits(bits: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|codec| codec.bits() == bits)
     }

@@ -16,6 +16,7 @@ static FACTORS: [[u32; 256]; size_of::<usize>()] = factors();
 /// `REDUCTIONS[byte][value]` is the remainder of the polynomial `value << (8·byte)` times x^32.
 static REDUCTIONS: [[u32; 256]; 4] = reductions();
 
+#[inline]
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }

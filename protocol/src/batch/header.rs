@@ -108,11 +108,13 @@ impl Attributes {
     }
 
     /// Returns the compression codec, or `None` if the codec is unknown.
+    #[inline]
     pub fn compression(self) -> Option<Compression> {
         Compression::from_bits(self.compression_bits())
     }
 
     /// Returns the three bits that identify the compression codec.
+    #[inline]
     pub fn compression_bits(self) -> u8 {
         u8::try_from(self.0 & COMPRESSION_BITS).expect("three bits fit in a u8")
     }
@@ -315,26 +317,32 @@ fn record_count(header: &[u8; HEADER_LEN], last_delta: OffsetDelta) -> Result<u3
     valid.ok_or(HeaderError::Count { count, offsets })
 }
 
+#[inline]
 pub(super) fn read_i16(header: &[u8; HEADER_LEN], position: usize) -> i16 {
     i16::from_be_bytes(field(header, position))
 }
 
+#[inline]
 pub(super) fn read_i32(header: &[u8; HEADER_LEN], position: usize) -> i32 {
     i32::from_be_bytes(field(header, position))
 }
 
+#[inline]
 pub(super) fn read_u32(header: &[u8; HEADER_LEN], position: usize) -> u32 {
     u32::from_be_bytes(field(header, position))
 }
 
+#[inline]
 pub(super) fn read_i64(header: &[u8; HEADER_LEN], position: usize) -> i64 {
     i64::from_be_bytes(field(header, position))
 }
 
+#[inline]
 fn field<const N: usize>(header: &[u8; HEADER_LEN], position: usize) -> [u8; N] {
     *header[position..].first_chunk().expect("field must lie within the header")
 }
 
-fn put<const N: usize>(header: &mut [u8; HEADER_LEN], position: usize, value: [u8; N]) {
+#[inline]
+pub(super) fn put<const N: usize>(header: &mut [u8; HEADER_LEN], position: usize, value: [u8; N]) {
     header[position..position + N].copy_from_slice(&value);
 }

@@ -8,7 +8,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::crc;
-use super::header::{BatchHeader, CRC_START, HEADER_LEN, TimestampType};
+use super::header::{BatchHeader, CRC_START, HEADER_LEN, TimestampType, at, put};
 use super::scan::{ScanEnd, StoredBatch, scan};
 use crate::ids::{LeaderEpoch, Offset, OffsetDelta};
 
@@ -99,25 +99,24 @@ impl CheckedBatch {
     pub fn place(&self, base: Offset, epoch: LeaderEpoch, time: TimestampSource) -> PlacedBatch<'_> {
         let mut header = BatchHeader { base_offset: base, leader_epoch: Some(epoch), ..self.header };
         let body = &self.bytes[HEADER_LEN..];
-        let original = &self.bytes.first_chunk::<HEADER_LEN>().expect("a batch has a header")[CRC_START..];
+        let original = self.bytes.first_chunk::<HEADER_LEN>().expect("a batch has a header");
+        let mut header_bytes = *original;
+        put(&mut header_bytes, at::BASE_OFFSET, base.get().to_be_bytes());
+        put(&mut header_bytes, at::LEADER_EPOCH, epoch.get().to_be_bytes());
         let (timestamp_type, max_timestamp_ms) = match time {
             TimestampSource::FromRecords => (TimestampType::CreateTime, self.max_timestamp_ms),
             TimestampSource::AppendedAt(now_ms) => (TimestampType::LogAppendTime, now_ms),
-            TimestampSource::Unchanged => {
-                // Encoding would normalize the producer fields of some clients, and thereby change the CRC.
-                let mut header_bytes = header.encode();
-                header_bytes[CRC_START..].copy_from_slice(original);
-                return PlacedBatch { header, header_bytes, body };
-            }
+            TimestampSource::Unchanged => (header.attributes.timestamp_type(), header.max_timestamp_ms),
         };
-        header.max_timestamp_ms = max_timestamp_ms;
-        header.attributes = header.attributes.with_timestamp_type(timestamp_type);
-        let mut bytes = header.encode();
-        if bytes[CRC_START..] != *original {
-            header.crc = update_crc(header.crc, original, &bytes[CRC_START..], body.len());
-            bytes = header.encode();
+        if timestamp_type != header.attributes.timestamp_type() || max_timestamp_ms != header.max_timestamp_ms {
+            header.max_timestamp_ms = max_timestamp_ms;
+            header.attributes = header.attributes.with_timestamp_type(timestamp_type);
+            put(&mut header_bytes, at::MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
+            put(&mut header_bytes, at::ATTRIBUTES, header.attributes.bits().to_be_bytes());
+            header.crc = update_crc(header.crc, &original[CRC_START..], &header_bytes[CRC_START..], body.len());
+            put(&mut header_bytes, at::CRC, header.crc.to_be_bytes());
         }
-        PlacedBatch { header, header_bytes: bytes, body }
+        PlacedBatch { header, header_bytes, body }
     }
 }
 

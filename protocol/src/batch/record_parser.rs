@@ -89,7 +89,10 @@ fn skip_headers<S: RecordSource>(source: &mut S, headers_left: &mut usize) -> Re
     if count > source.remaining_in_record() / 2 {
         return Err(RecordParseError::Record("header count exceeds the record size"));
     }
-    *headers_left = headers_left.checked_sub(count).ok_or(RecordParseError::TooManyElements)?;
+    if count > *headers_left {
+        return Err(RecordParseError::TooManyElements);
+    }
+    *headers_left -= count;
     for _ in 0..count {
         let key_len = usize::try_from(varint(source)?).map_err(|_| RecordParseError::Record("null header key"))?;
         source.skip(key_len)?;
@@ -111,12 +114,19 @@ fn skip_nullable<S: RecordSource>(source: &mut S) -> Result<bool, RecordParseErr
 
 #[inline(always)]
 fn varint<S: RecordSource>(source: &mut S) -> Result<i32, RecordParseError> {
-    read_varint(|| source.byte())?.ok_or(RecordParseError::Record("varint longer than 32 bits"))
+    // `ok_or` would create and drop the error for every valid field.
+    match read_varint(|| source.byte())? {
+        Some(value) => Ok(value),
+        None => Err(RecordParseError::Record("varint longer than 32 bits")),
+    }
 }
 
 #[inline(always)]
 fn varlong<S: RecordSource>(source: &mut S) -> Result<i64, RecordParseError> {
-    read_varlong(|| source.byte())?.ok_or(RecordParseError::Record("varint longer than 64 bits"))
+    match read_varlong(|| source.byte())? {
+        Some(value) => Ok(value),
+        None => Err(RecordParseError::Record("varint longer than 64 bits")),
+    }
 }
 
 /// A source that reads uncompressed records in place.

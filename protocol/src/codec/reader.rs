@@ -40,6 +40,7 @@ macro_rules! read_numbers {
     ($($type:ident),*) => {$(
         /// # Errors
         /// [`WireError::Short`] if fewer bytes remain than the number occupies.
+        #[inline]
         pub fn $type(&mut self) -> Result<$type, WireError> {
             self.fixed().map($type::from_be_bytes)
         }
@@ -99,6 +100,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`WireError::Short`] if fewer than `len` bytes remain.
+    #[inline]
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], WireError> {
         let start = self.advance(len)?;
         Ok(&self.frame[start..start + len])

@@ -23,6 +23,7 @@ pub struct Writer {
 /// Defines the method that writes each of these big-endian numbers. It has the name of the type.
 macro_rules! write_numbers {
     ($($type:ident = $put:ident),*) => {$(
+        #[inline]
         pub fn $type(&mut self, value: $type) {
             self.buffer.$put(value);
         }
@@ -232,6 +233,7 @@ impl Writer {
     }
 
     /// Ends a struct that has no tagged fields. Does nothing in [`Form::Plain`].
+    #[inline]
     pub fn no_tagged(&mut self) {
         if self.form == Form::Compact {
             self.uvarint(0);
