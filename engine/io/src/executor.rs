@@ -54,6 +54,8 @@ pub(crate) struct Core {
     pub(crate) deferred: RefCell<VecDeque<Waker>>,
     timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
     next_timer: Cell<u64>,
+    /// The timers up to this time have fired, and no others.
+    pub(crate) timers_fired_until: Cell<Instant>,
     /// Total time spent parked in the driver.
     pub(crate) idle: Cell<Duration>,
     /// Handle numbers to close at the end of the tick, because their last `Handle` was dropped.
@@ -181,6 +183,7 @@ impl Core {
             deferred: RefCell::default(),
             timers: RefCell::new(BTreeMap::new()),
             next_timer: Cell::new(0),
+            timers_fired_until: Cell::default(),
             idle: Cell::default(),
             closing: RefCell::new(Vec::new()),
             wakes: RefCell::new(Vec::new()),
@@ -376,10 +379,10 @@ impl Core {
         number
     }
 
-    /// Replaces the waker of a timer. Returns `false` if the timer has already fired.
-    pub(crate) fn update_timer_waker(&self, deadline: Instant, number: u64, waker: &Waker) -> bool {
-        let mut timers = self.timers.borrow_mut();
-        timers.get_mut(&(deadline, number)).map(|registered| registered.clone_from(waker)).is_some()
+    /// Replaces the waker of a timer that has not fired.
+    pub(crate) fn update_timer_waker(&self, deadline: Instant, number: u64, waker: &Waker) {
+        let previous = self.timers.borrow_mut().insert((deadline, number), waker.clone());
+        drop(previous);
     }
 
     pub(crate) fn remove_timer(&self, deadline: Instant, number: u64) {
@@ -392,6 +395,7 @@ impl Core {
             return;
         }
         let now = self.now();
+        self.timers_fired_until.set(now);
         loop {
             let waker = {
                 let mut timers = self.timers.borrow_mut();

@@ -11,11 +11,16 @@ pub struct Instant(u64);
 impl Instant {
     pub const START: Instant = Instant(0);
 
+    #[inline]
     pub fn from_duration(since_start: Duration) -> Instant {
         Instant(u64::try_from(since_start.as_nanos()).unwrap_or(u64::MAX))
     }
+    #[inline]
     pub fn as_duration(self) -> Duration {
         Duration::from_nanos(self.0)
+    }
+    pub(crate) fn from_nanos(nanos: u64) -> Instant {
+        Instant(nanos)
     }
     pub fn as_nanos(self) -> u64 {
         self.0
@@ -25,6 +30,7 @@ impl Instant {
 impl Add<Duration> for Instant {
     type Output = Instant;
     /// Saturates at about 584 years, which callers can treat as never.
+    #[inline]
     fn add(self, later: Duration) -> Instant {
         Instant(self.0.saturating_add(u64::try_from(later.as_nanos()).unwrap_or(u64::MAX)))
     }
@@ -33,6 +39,7 @@ impl Add<Duration> for Instant {
 impl Sub for Instant {
     type Output = Duration;
     /// Returns zero if `earlier` is later than `self`.
+    #[inline]
     fn sub(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

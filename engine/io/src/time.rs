@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::driver::ThreadUsage;
@@ -79,6 +79,7 @@ pub struct Sleep {
 struct Timer {
     core: u64,
     number: u64,
+    waker: Waker,
 }
 
 pub fn sleep(duration: Duration) -> Sleep {
@@ -94,19 +95,24 @@ impl Future for Sleep {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let core = current();
-        match &self.timer {
-            // A registered timer is fired by the executor, so polling it again needs no clock read.
+        let deadline = self.deadline;
+        match &mut self.timer {
+            // A registered timer is fired by the executor, so polling it again needs no clock read and no lookup.
             Some(timer) => {
                 assert_eq!(timer.core, core.id(), "Sleep was moved to another shard after its first poll");
-                if !core.update_timer_waker(self.deadline, timer.number, cx.waker()) {
+                if deadline <= core.timers_fired_until.get() {
                     self.timer = None;
                     return Poll::Ready(());
                 }
+                if !timer.waker.will_wake(cx.waker()) {
+                    timer.waker = cx.waker().clone();
+                    core.update_timer_waker(deadline, timer.number, cx.waker());
+                }
             }
-            None if core.now() >= self.deadline => return Poll::Ready(()),
+            None if core.now() >= deadline => return Poll::Ready(()),
             None => {
-                let number = core.add_timer(self.deadline, cx.waker().clone());
-                self.timer = Some(Timer { core: core.id(), number });
+                let number = core.add_timer(deadline, cx.waker().clone());
+                self.timer = Some(Timer { core: core.id(), number, waker: cx.waker().clone() });
             }
         }
         Poll::Pending

@@ -251,6 +251,7 @@ impl RequestStats {
     }
 
     /// Counts an error code in the response. `NONE` is ignored.
+    #[inline]
     pub fn record_error(&self, code: i16) {
         if code != ErrorCode::None.code() {
             *self.errors.borrow_mut().entry(ErrorCode::from_wire(code)).or_default() += 1;

@@ -28,7 +28,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes};
 use usize_cast::{FromUsize, IntoUsize};
@@ -57,11 +57,11 @@ pub use sys::{
 };
 
 /// The origin of the monotonic clock that all shards of the process share.
-static START: OnceLock<Duration> = OnceLock::new();
+static START: OnceLock<u64> = OnceLock::new();
 
 pub(crate) fn monotonic_now() -> Instant {
-    let start = *START.get_or_init(sys::time_since_boot);
-    Instant::from_duration(sys::time_since_boot().saturating_sub(start))
+    let start = *START.get_or_init(sys::nanos_since_boot);
+    Instant::from_nanos(sys::nanos_since_boot().saturating_sub(start))
 }
 
 struct LinuxDriver<B> {
@@ -100,7 +100,7 @@ impl<B: Backend> LinuxDriver<B> {
     /// Creates a driver on the thread that will use it. Fails if the backend is unavailable or the process is out of
     /// descriptors.
     fn new() -> io::Result<Self> {
-        START.get_or_init(sys::time_since_boot);
+        START.get_or_init(sys::nanos_since_boot);
         let backend = B::new()?;
         let inbox = Inbox::new(backend.event());
         Ok(LinuxDriver {
@@ -488,6 +488,8 @@ impl RandomBytes {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use std::sync::Mutex;
 
     use super::*;

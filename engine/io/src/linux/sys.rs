@@ -171,17 +171,18 @@ pub fn limit_process_memory(bytes: u64) -> io::Result<()> {
     check(unsafe { libc::setrlimit(libc::RLIMIT_DATA, &raw const limit) })
 }
 
-fn read_clock(clock: libc::clockid_t) -> Option<Duration> {
+/// Returns the time of `clock` in nanoseconds.
+fn read_clock(clock: libc::clockid_t) -> Option<u64> {
     // SAFETY: All fields of `timespec` are integers, for which zero is valid.
     let mut time: libc::timespec = unsafe { std::mem::zeroed() };
     // SAFETY: `time` is writable and outlives the call.
     check(unsafe { libc::clock_gettime(clock, &raw mut time) }).ok()?;
-    Some(Duration::new(time.tv_sec.try_into().ok()?, time.tv_nsec.try_into().ok()?))
+    u64::try_from(time.tv_sec * 1_000_000_000 + time.tv_nsec).ok()
 }
 
 /// Unlike [`std::time::Instant`], this clock includes the time for which the machine was suspended, so a lease that has
 /// expired for the other nodes has expired here too.
-pub(super) fn time_since_boot() -> Duration {
+pub(super) fn nanos_since_boot() -> u64 {
     read_clock(libc::CLOCK_BOOTTIME).expect("Linux has had CLOCK_BOOTTIME since 2.6.39")
 }
 
@@ -189,7 +190,7 @@ pub(super) fn time_since_boot() -> Duration {
 pub(super) fn thread_usage() -> Option<ThreadUsage> {
     // SAFETY: The call takes no pointers.
     let cpu = usize::try_from(unsafe { libc::sched_getcpu() }).ok()?;
-    Some(ThreadUsage { cpu, cpu_time: read_clock(libc::CLOCK_THREAD_CPUTIME_ID)? })
+    Some(ThreadUsage { cpu, cpu_time: Duration::from_nanos(read_clock(libc::CLOCK_THREAD_CPUTIME_ID)?) })
 }
 
 /// Switches the calling thread, and the threads that it spawns, to `SCHED_BATCH` with a long time slice.

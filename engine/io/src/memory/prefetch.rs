@@ -2,7 +2,7 @@
 //!
 //! The state of one partition is a few objects that point to each other. With thousands of partitions, each is a cache
 //! miss, and a miss cannot begin before the previous one has yielded its address. A loop over partitions therefore
-//! works as a pipeline: while it handles one item, [`prefetch_ahead`] loads the next five items, each one pointer
+//! works as a pipeline: while it handles one item, [`prefetch_ahead`] loads the next few items, each one pointer
 //! deeper than in the previous step. The misses then overlap with each other and with useful work.
 
 use std::cell::RefCell;
@@ -24,6 +24,12 @@ pub fn prefetch_ahead<T: Prefetch>(items: &[T], current: usize) {
     prefetch_item::<1>(items.get(current + 4));
     prefetch_item::<2>(items.get(current + 3));
     prefetch_item::<3>(items.get(current + 2));
+}
+
+/// Like [`prefetch_ahead`], but goes one pointer deeper, to the buffers to which an append will write.
+#[inline(always)]
+pub fn prefetch_ahead_of_append<T: Prefetch>(items: &[T], current: usize) {
+    prefetch_ahead(items, current);
     prefetch_item::<4>(items.get(current + 1));
 }
 

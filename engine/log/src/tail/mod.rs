@@ -223,7 +223,8 @@ impl Tail {
     /// Returns the batches after `from`, with their end, for each chunk that has any.
     fn batches_after(&self, from: LogPosition) -> impl Iterator<Item = (LogPosition, &[u8])> {
         let first = self.first_ending_after(from.offset);
-        self.chunks.range(first..).map(move |chunk| {
+        (first..self.chunks.len()).map(move |index| {
+            let chunk = &self.chunks[index];
             let start = if chunk.first < from.offset { from.position.since(chunk.position) } else { chunk.carried };
             (chunk.end(), &chunk.writer.as_slice()[start..])
         })
@@ -328,7 +329,7 @@ impl Tail {
 
     /// Returns the index of the oldest chunk with unwritten data, or the number of chunks if there is none.
     fn first_unwritten(&self) -> usize {
-        self.cached + self.chunks.range(self.cached..).take_while(|chunk| chunk.is_written()).count()
+        (self.cached..self.chunks.len()).find(|index| !self.chunks[*index].is_written()).unwrap_or(self.chunks.len())
     }
 
     fn last_of(&self, segment: Offset) -> Option<&TailChunk> {

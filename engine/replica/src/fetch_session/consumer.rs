@@ -38,8 +38,8 @@ pub struct ConsumerSession {
     next_position: usize,
     isolation: Isolation,
     rack: Option<Arc<str>>,
-    /// The results of the current fetch's earlier attempts, for the caught-up partitions that it must list.
-    deferred: BTreeMap<usize, FetchPartitionData>,
+    /// The latest results of the current fetch that its response may have to list.
+    results: Vec<FetchPartitionData>,
     /// The most record bytes that an earlier attempt of the current fetch has read, for the partitions that had any.
     counted_bytes: BTreeMap<usize, usize>,
     /// Whether the full response has been built, after which responses list only changes.
@@ -57,6 +57,8 @@ struct CachedPartition {
     position: usize,
     /// The high watermark and log start offset that the consumer was last sent. `None` after an error.
     last_sent: Option<(Offset, Offset)>,
+    /// Where the partition is in the session's `results`.
+    result_slot: Option<usize>,
 }
 
 impl ConsumerSession {
@@ -109,7 +111,8 @@ impl ConsumerSession {
             self.next_position += 1;
             self.next_position
         });
-        let added = || CachedPartition { topic: topic.clone(), params, position: index, last_sent: None };
+        let added =
+            || CachedPartition { topic: topic.clone(), params, position: index, last_sent: None, result_slot: None };
         self.partitions.entry(index).or_insert_with(added).params = params;
         index
     }
@@ -187,19 +190,30 @@ impl ConsumerSession {
     /// Ends an attempt after which the fetch waits. Records are dropped, and the next attempt reads them again.
     pub async fn defer(&mut self, results: Vec<ConsumerReadResult>) {
         self.mark_unfinished(&results);
+        if !self.is_incremental {
+            self.results.reserve(self.len() - self.results.len());
+        }
         for (position, ConsumerReadResult { data, status, .. }) in results.into_iter().enumerate() {
             pace(position).await;
             if !data.records.is_empty() {
                 let counted = self.counted_bytes.entry(data.request_index).or_default();
                 *counted = data.record_bytes().max(*counted);
             }
-            if status != ReadStatus::CaughtUp {
-                continue;
+            if status == ReadStatus::CaughtUp {
+                self.keep(data);
             }
-            if self.is_incremental && !self.partitions[&data.request_index].has_news(&data) {
-                self.deferred.remove(&data.request_index);
-            } else {
-                self.deferred.insert(data.request_index, data);
+        }
+    }
+
+    /// Keeps a result for the response, in place of the partition's earlier one.
+    fn keep(&mut self, data: FetchPartitionData) {
+        let partition = self.partitions.get_mut(&data.request_index).expect("only session partitions are read");
+        match partition.result_slot {
+            Some(slot) => self.results[slot] = data,
+            None if self.is_incremental && !partition.has_news(&data) => {}
+            None => {
+                partition.result_slot = Some(self.results.len());
+                self.results.push(data);
             }
         }
     }
@@ -207,7 +221,13 @@ impl ConsumerSession {
     /// Ends the last attempt of a throttled fetch, whose response is empty. The next fetch repeats all of its reads.
     pub async fn withhold(&mut self, results: Vec<ConsumerReadResult>) {
         self.defer(results).await;
-        self.waiter.mark(std::mem::take(&mut self.deferred).into_keys());
+        for (position, FetchPartitionData { request_index, .. }) in
+            std::mem::take(&mut self.results).into_iter().enumerate()
+        {
+            pace(position).await;
+            self.partitions.get_mut(&request_index).expect("only session partitions are read").result_slot = None;
+            self.waiter.mark([request_index]);
+        }
     }
 
     /// Ends the last attempt of a fetch, and returns the partition entries of its response.
@@ -217,17 +237,18 @@ impl ConsumerSession {
     pub async fn complete(&mut self, results: Vec<ConsumerReadResult>) -> Vec<ResponsePartition> {
         self.mark_unfinished(&results);
         self.counted_bytes.clear();
-        let mut deferred = std::mem::take(&mut self.deferred);
-        for (position, result) in results.iter().enumerate() {
+        self.results.reserve(results.len());
+        for (position, result) in results.into_iter().enumerate() {
             pace(position).await;
-            deferred.remove(&result.data.request_index);
+            self.keep(result.data);
         }
-        let mut results: Vec<_> = results.into_iter().map(|result| result.data).chain(deferred.into_values()).collect();
+        let mut results = std::mem::take(&mut self.results);
         results.sort_by_cached_key(|data| self.partitions[&data.request_index].position);
         let mut entries = Vec::with_capacity(results.len());
         for (position, data) in results.into_iter().enumerate() {
             pace(position).await;
             let partition = self.partitions.get_mut(&data.request_index).expect("only session partitions are read");
+            partition.result_slot = None;
             if self.is_incremental && !partition.has_news(&data) {
                 continue;
             }

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::prefetch::prefetch_ahead;
+use sakia_io::prefetch::prefetch_ahead_of_append;
 use sakia_io::{TaskPriority, now, should_yield, spawn, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
@@ -92,7 +92,7 @@ impl ReplicaManager {
         let now_ms = wall_clock_ms();
         let mut needs_timer = false;
         for (index, append) in batches.iter().enumerate() {
-            prefetch_ahead(&partitions, index);
+            prefetch_ahead_of_append(&partitions, index);
             let pending = PendingBatch { produce: &produce, index, append, route: &route };
             let Some(partition) = &partitions[index] else {
                 self.reject_as_not_leader(&pending);

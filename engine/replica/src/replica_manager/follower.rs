@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use sakia_io::prefetch::prefetch_ahead;
+use sakia_io::prefetch::prefetch_ahead_of_append;
 use sakia_protocol::ids::Offset;
 
 use super::registry::PartitionRegistry;
@@ -13,7 +13,7 @@ use crate::partition::{BehindLeaderLog, Partition, Truncation};
 pub(super) fn apply_fetch_results(partitions: &PartitionRegistry, results: Vec<FollowerFetchResult>) {
     let found = partitions.get_all(results.iter().map(|result| result.key));
     for (index, result) in results.into_iter().enumerate() {
-        prefetch_ahead(&found, index);
+        prefetch_ahead_of_append(&found, index);
         if let Some(partition) = &found[index]
             && let Some(behind) = partition.on_fetch_result(result)
         {
