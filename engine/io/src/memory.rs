@@ -93,8 +93,8 @@ impl Arena {
         Self::with_spare(budget_bytes, 0)
     }
 
-    /// Creates an arena that keeps up to `spare_bytes` of freed memory mapped, so that a load that varies does not fault
-    /// the same memory in again. Its owner must call [`Self::trim`] periodically.
+    /// Creates an arena that keeps up to `spare_bytes` of freed memory mapped, so that a load that varies does not
+    /// fault the same memory in again. Its owner must call [`Self::trim`] periodically.
     pub fn with_spare(budget_bytes: usize, spare_bytes: usize) -> Arena {
         let state = PoolState {
             in_use: 0,

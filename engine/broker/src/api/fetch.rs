@@ -1,9 +1,9 @@
 //! Handles Fetch requests from consumers, and passes those from followers to `replica_fetch`.
 //!
 //! The handler decodes the frame into a borrowed `FetchView` and applies it to the consumer's fetch session (KIP-227).
-//! Each attempt sends one read request to each shard that owns a changed partition. The handler makes another attempt
-//! whenever a partition changes, until `fetch_wait` decides to respond. The response refers to the log's own
-//! buffers, so record bytes are never copied.
+//! Each attempt reads the changed partitions on the shards that own them. The handler makes another attempt whenever a
+//! partition changes, until `fetch_wait` decides to respond. The response refers to the log's own buffers, so record
+//! bytes are never copied.
 //!
 //! A consumer's fetch reserves handler memory for its entries, and stops waiting when other requests need that memory.
 

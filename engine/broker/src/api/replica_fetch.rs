@@ -1,7 +1,7 @@
 //! Handles a follower's Fetch request. The response carries references to WAL objects if the remote WAL is available,
 //! and record bytes otherwise.
 //!
-//! The handler applies the request to the connection's fetch session and sends the reads of the changed partitions to
+//! The handler applies the request to the connection's fetch session and passes the reads of the changed partitions to
 //! the owning shards, which update the follower's state and decide what to send (R9-R11). It then gathers the object
 //! references and watermark updates into Sakia's private tagged field of the response.
 //!

@@ -222,7 +222,7 @@ impl ReadCache {
     pub fn new(capacity: usize, metrics: ReadCacheMetrics) -> Rc<Self> {
         Rc::new(Self {
             capacity: Cell::new(capacity),
-            arena: Arena::with_spare(capacity, capacity).prefaulted(),
+            arena: Arena::with_spare(capacity, capacity),
             entries: RefCell::default(),
             loads: Cell::new(0),
             consumer_reads: Semaphore::new(DISK_READS_MAX),

@@ -218,7 +218,7 @@ impl ConsumerSession {
         }
     }
 
-    /// Ends the last attempt of a throttled fetch, whose response is empty. The next fetch repeats all of its reads.
+    /// Ends the last attempt of a throttled fetch, whose response is empty. The next fetch reports its changes.
     pub async fn withhold(&mut self, results: Vec<ConsumerReadResult>) {
         self.defer(results).await;
         for (position, FetchPartitionData { request_index, .. }) in

@@ -1,6 +1,5 @@
 //! Serves one partition of a follower's fetch, with references to WAL objects or with records from the log.
 
-use sakia_io::poll_started_at;
 use sakia_log::{AtLeastOne, LogRead, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
@@ -76,7 +75,7 @@ impl ReplicaRead<'_> {
                 }
                 assert!(records.next <= replica.log.written_offset(), "a leader must send only written records (R1)");
                 replica.metrics.replication_bytes_out.add(len);
-                throttle.record_leader_bytes(replica, records.len(), poll_started_at().as_duration());
+                throttle.record_leader_bytes(replica, records.len(), clock());
                 throttle.record_follower_bytes(&params.quota, || records.len());
                 partition
                     .with_leader(|leader, replica| leader.on_records_sent(replica, params, from, &records, reason));

@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 use sakia_io::prefetch::prefetch_ahead;
-use sakia_io::{OneshotSender, yield_now};
+use sakia_io::{OneshotSender, maybe_yield, yield_now};
 use sakia_log::AtLeastOne;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
@@ -60,7 +60,10 @@ impl ReplicaManager {
         }
         let mut results = Vec::new();
         if let Some(request) = local {
-            if !responses.is_empty() {
+            if responses.is_empty() {
+                // Nothing else need yield between the attempts of a fetch.
+                maybe_yield().await;
+            } else {
                 // Like those of the other shards, these reads queue behind the notification of a new WAL object (R26).
                 yield_now().await;
             }

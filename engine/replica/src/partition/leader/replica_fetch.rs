@@ -4,7 +4,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use sakia_io::poll_started_at;
 use sakia_log::{Log, LogRead};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
@@ -25,7 +24,7 @@ use usize_cast::FromUsize;
 use super::{Leader, isr};
 use crate::partition::messages::{NextRead, PartitionRead, ReplicaFetchParams};
 use crate::partition::throttle::SendThrottle;
-use crate::partition::{LocalReplica, read_replica};
+use crate::partition::{LocalReplica, clock, read_replica};
 
 /// How often a partition is read without having changed, while its follower is missing records or may join the ISR.
 /// Among other things, this repeats an ISR expansion that the controller has rejected.
@@ -60,7 +59,7 @@ impl Leader {
     ) -> Result<PlannedFetch, Rejection> {
         let log = &replica.log;
         let context = &replica.context;
-        let now = poll_started_at().as_duration();
+        let now = clock();
         if self.transfers.maybe_start_move(&fetch, &mut self.state, replica, now) {
             return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
         }
@@ -194,7 +193,7 @@ impl Leader {
             // The size of the response or the read-ahead limit has held these slices back.
             return NextRead::NextAttempt;
         }
-        let now = poll_started_at().as_duration();
+        let now = clock();
         let fallback_at = in_flight.map(|in_flight| in_flight.at + context.config.wal.fallback_after);
         let deadlines = [replan_at, fallback_at].into_iter().flatten().filter(|deadline| *deadline > now);
         let read_at = deadlines.fold(now + UNSETTLED_READ_INTERVAL, Duration::min);
@@ -243,7 +242,7 @@ impl Leader {
 
     /// Records that the response covers everything below `end`, so that it is not sent again in this fetch session.
     fn on_sent(&mut self, params: &ReplicaFetchParams, end: Offset, mode: DeliveryMode) {
-        let now = poll_started_at().as_duration();
+        let now = clock();
         self.state.on_response_sent(params.broker, params.position, end, mode, now);
         self.read_replicas.on_response_sent(params.broker, params.position, end, mode, now);
     }
