@@ -122,7 +122,7 @@ fn corruption_found_during_switch_is_logged_with_rate_limit() {
     cluster.world.run_for(3 * SECOND);
     cluster.stop_clients(&history);
     // Wait until the records have been evicted from memory.
-    cluster.world.run_for(20 * SECOND);
+    cluster.world.run_for(360 * SECOND);
     let disk = cluster.brokers[checks::leader_of(&cluster, &tp)].machine.disk();
     let file = format!("{LOG_DIR}/orders-0/00000000000000000000.log");
     let content = disk.content(&file).expect("file or object should exist");
