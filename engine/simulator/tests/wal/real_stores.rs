@@ -55,10 +55,20 @@ fn balanced(partition: i32) -> Vec<i32> {
 
 impl Fixture {
     fn start(store: StoreProfile, rate: u64, replicas: fn(i32) -> Vec<i32>, configs: &[(&'static str, &str)]) -> Self {
+        Self::with_seed(1, store, rate, replicas, configs)
+    }
+
+    fn with_seed(
+        seed: u64,
+        store: StoreProfile,
+        rate: u64,
+        replicas: fn(i32) -> Vec<i32>,
+        configs: &[(&'static str, &str)],
+    ) -> Self {
         let configs = configs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         let spec =
             ClusterSpec { brokers: 3, has_default_timeouts: true, wal_store: store, configs, ..ClusterSpec::default() };
-        let cluster = Cluster::started(1, &spec);
+        let cluster = Cluster::started(seed, &spec);
         // Claiming a slow bucket takes seconds, and what is written before that is replicated directly.
         assert!(cluster.poll_until(MINUTE, || cluster.metric("sakia_store_owned", "") == 3));
         let admin = KafkaClient::new("admin", &cluster.hosts());
@@ -303,8 +313,12 @@ fn new_replica_of_one_busy_partition_is_filled_through_the_bucket_if_its_memory_
 #[test]
 #[ignore = "slow"]
 fn lagging_partitions_take_no_slices_from_the_objects_of_caught_up_ones() {
+    sakia_io::sim::run_seeds(1..=5, catch_up_beside_caught_up_partitions);
+}
+
+fn catch_up_beside_caught_up_partitions(seed: u64) {
     let rate = 30 * MB;
-    let mut fixture = Fixture::start(StoreProfile::ideal(5 * MS, 600 * MS), rate, led_by_first, &LARGE_HOST);
+    let mut fixture = Fixture::with_seed(seed, StoreProfile::ideal(5 * MS, 600 * MS), rate, led_by_first, &LARGE_HOST);
     fixture.load.acks.set(1);
     fixture.load.partitions.set(PARTITIONS / 2);
     fixture.run_for(2 * SECOND);
@@ -320,8 +334,9 @@ fn lagging_partitions_take_no_slices_from_the_objects_of_caught_up_ones() {
     let needed = written(&fixture) - written_before;
     let taken = fixture.cluster.brokers[2].metric("kafka_server_remote_wal_fetch_bytes_total", TOPIC);
     println!("rejoined in {took:?}, took {taken} of {needed} bytes, {} sent directly", fixture.direct_bytes());
-    // The follower was up to a second behind when it stopped.
-    assert!(taken < needed + 2 * rate && fixture.direct_bytes() < rate / 10);
+    // The follower was up to a second behind when it stopped, and it takes some slices twice while its partitions
+    // catch up one after the other.
+    assert!(taken < needed + needed / 10 && fixture.direct_bytes() < rate / 10);
 }
 
 #[test]
