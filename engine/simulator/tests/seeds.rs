@@ -56,7 +56,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// object mode waits for a WAL bucket with high latency. In seed 2200515034, a broker recovers from two failovers at
 /// once, and both scan the same stream. In seed 4010022588, a replica is removed and added again between two checks.
 /// In seeds 749167017 and 749167046, all nodes lose power in the last step, and writes wait for the challenge. In
-/// seed 2654408733, a check falls between the deletion of a partly backfilled log and that of its marker.
+/// seed 2654408733, a check falls between the deletion of a partly backfilled log and that of its marker. In
+/// seed 2839792627, a cluster that was stopped for a copy of its volumes needs more than two seconds to start again.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -87,6 +88,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     2_654_408_733,
     2_747_746_286,
     2_747_746_473,
+    2_839_792_627,
     3_164_109_854,
     3_469_588_311,
     3_469_588_508,

@@ -81,6 +81,10 @@ fn run(mut original: Fixture, second: SecondOwner, interlude: Interlude, is_stop
     if !matches!(second, SecondOwner::Rehearsal) {
         copy_volumes(&mut original.cluster, &copy.cluster, is_stopped_for_copy);
     }
+    if is_stopped_for_copy {
+        // Only a running owner can reject a copy, and a slow name service delays its start by several seconds.
+        restart_until(&mut original.cluster, |cluster| cluster.metric(OWNED, "") == count_stores(cluster));
+    }
     original.history.with(&partition(TOPIC), |copied| {
         copy.history.with(&partition(TOPIC), |history| history.committed.clone_from(&copied.committed));
     });
