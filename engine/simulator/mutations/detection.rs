@@ -502,7 +502,8 @@ mutation_tests! {
 
     detects_unverified_log_after_takeover:
         TrustLogAfterTakeover within 1 seeds of Test(takeovers::successor_outside_the_isr_verifies_its_log),
-        expected_failures [TWO_VALUES, COMMITTED_AS];
+        // If a slice overlaps the end of the diverged log, the recovery rejects it, and never opens a WAL epoch.
+        expected_failures [TWO_VALUES, COMMITTED_AS, "no leader is accepting writes"];
 
     detects_replica_removed_at_takeover:
         RemoveReplicaAtTakeover within 1 seeds of
@@ -582,7 +583,7 @@ mutation_tests! {
 
     detects_rolled_back_volumes_in_the_same_stores:
         IgnoreOwnershipLog within 16 seeds of Seeds(has_rollback),
-        expected_failures [TWO_VALUES, "the records are acknowledged"];
+        expected_failures [TWO_VALUES, "the records are acknowledged", "the restored log is incomplete"];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

@@ -232,7 +232,7 @@ impl Fixture {
         let last = self.history.with(&partition(&report.topic), |history| history.committed.keys().last().copied());
         assert!(
             report.lost.is_empty() && report.log.start.get() == 0 && last < Some(report.log.end.get()),
-            "{last:?} {report:?}"
+            "the restored log is incomplete: {last:?} {report:?}"
         );
         self.assert_log_matches(report);
     }
