@@ -46,7 +46,7 @@ struct Attempt {
 enum MemoryState {
     #[default]
     Sufficient,
-    /// The grant was smaller than the fetch's limits.
+    /// The grant was smaller than the fetch's limits, and records were left out.
     Limited,
     /// The memory was overdrawn, and a batch did not fit into a small response.
     Starved,
@@ -193,7 +193,7 @@ impl DelayedFetch<'_> {
             MemoryState::Revoked
         } else if !may_exceed && has_status(ReadStatus::Withheld) {
             MemoryState::Starved
-        } else if is_memory_limited {
+        } else if is_memory_limited && (has_status(ReadStatus::Partial) || has_status(ReadStatus::Withheld)) {
             MemoryState::Limited
         } else {
             MemoryState::Sufficient

@@ -250,6 +250,24 @@ fn min_bytes_counts_available_bytes_up_to_the_limit_of_each_partition() {
     });
 }
 
+#[test]
+fn small_memory_grant_ends_the_wait_for_min_bytes_only_if_it_leaves_records_out() {
+    let configs = vec![("pool.response", "1048576".to_owned())];
+    let fixture = Fixture { cluster: Cluster::started(18, &ClusterSpec { brokers: 1, configs, ..Default::default() }) };
+    fixture.run(|kafka| async move {
+        kafka.create_topic("busy", 1, 1, &[]).await;
+        let large = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![0; 100_000])]);
+        let mut consumer = SessionConsumer { kafka, version: 15, session_id: 0, epoch: 0 };
+        // The grant is 256 KiB, which has room for two batches.
+        for (batches, waits) in [(1, true), (2, true), (3, false)] {
+            consumer.kafka.send("busy", &large).await;
+            let started = now();
+            let fetched = consumer.fetch(vec![consumer.topic("busy", 1, 0)], 2 << 20).await;
+            assert_eq!((fetched[0].2, now() - started >= SECOND), (batches.min(2) * large.len(), waits));
+        }
+    });
+}
+
 /// Returns a topic entry with this many partitions, which the cluster does not have.
 fn unknown_topic(partitions: i32) -> FetchTopic {
     let partitions = (0..partitions).map(|partition| FetchPartition { partition, ..Default::default() }).collect();
