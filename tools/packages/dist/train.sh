@@ -1,0 +1,69 @@
+#!/usr/bin/env bash
+# Runs the bundled workloads against `sakia dev`, so that an instrumented binary records a profile of them.
+#
+# Usage: train.sh BINARY
+#
+# The compiler takes code that the profile never reaches for cold, so a new hot path needs a load here.
+set -euo pipefail
+
+sakia=$1
+workloads=$(realpath "$(dirname "$0")/../../../perf/workloads")
+scratch=$(mktemp -d)
+cluster=
+client=()
+trap '[[ -z $cluster ]] || kill "$cluster"; wait; rm -rf "$scratch"' EXIT
+
+# Starts a cluster with these options of `sakia dev`. Its ports avoid those of a developer's own cluster.
+start() {
+    "$sakia" dev --data "$scratch/cluster" --port-base 29000 "$@" > "$scratch/dev.log" 2>&1 &
+    cluster=$!
+    client=(--bootstrap-server 127.0.0.1:29092)
+    until grep -qx ready "$scratch/dev.log"; do
+        kill -0 "$cluster" 2> /dev/null || { cat "$scratch/dev.log" >&2 && exit 1; }
+        sleep 1
+    done
+}
+
+# A process writes its profile when it exits.
+stop() {
+    kill "$cluster"
+    wait "$cluster"
+    cluster=
+    rm -r "$scratch/cluster"
+}
+
+train() {
+    echo "training with: $*"
+    "$sakia" bench "$@" "${client[@]}" > /dev/null
+}
+
+direct=(--topic-config remote.wal.storage.enable=false)
+
+# Most clusters have keyed records at a moderate rate, and consumer groups.
+train_keyed() {
+    local load=(e2e --rate 10MB/s --duration 5s --partitions 48 --keys zipf:100000 --group readers --verify)
+    train "${load[@]}" "${direct[@]}"
+    train "${load[@]}" --compression lz4 --compressibility 0.5
+}
+
+start
+for workload in large-batches default-batches hundred-partitions many-partitions tiny-requests; do
+    train produce --workload "$workloads/$workload.toml" --replication-factor 1 "${direct[@]}"
+done
+for codec in gzip snappy lz4 zstd; do
+    train e2e --duration 2s --record-size 200B --compressibility 0.7 --compression "$codec" "${direct[@]}"
+done
+for workload in replicated-default replicated-large; do
+    train e2e --workload "$workloads/$workload.toml" "${direct[@]}"
+    train e2e --workload "$workloads/$workload.toml"
+done
+train_keyed
+train consume --backlog 1GB --replication-factor 1 "${direct[@]}"
+train produce --duration 20s --rate 10MB/s --record-size 200B --keys zipf:100000 "${direct[@]}" \
+    --topic-config cleanup.policy=compact --topic-config segment.bytes=4000000
+stop
+
+start --secure --shards 2
+client+=(--command-config "$scratch/cluster/secure/admin.properties")
+train_keyed
+stop
