@@ -43,6 +43,12 @@ impl Fixture {
         fixture
     }
 
+    /// Starts one broker with 1 MiB of response memory, and creates no topics.
+    fn with_small_response_memory() -> Self {
+        let configs = vec![("pool.response", "1048576".to_owned())];
+        Self { cluster: Cluster::started(18, &ClusterSpec { brokers: 1, configs, ..Default::default() }) }
+    }
+
     fn run<T: 'static, F: Future<Output = T> + 'static>(&self, client: impl FnOnce(Rc<KafkaClient>) -> F) -> T {
         let client = client(KafkaClient::new("client", &self.cluster.hosts()));
         self.cluster.run_client(SECOND * 60, client).expect("the client timed out")
@@ -252,13 +258,12 @@ fn min_bytes_counts_available_bytes_up_to_the_limit_of_each_partition() {
 
 #[test]
 fn small_memory_grant_ends_the_wait_for_min_bytes_only_if_it_leaves_records_out() {
-    let configs = vec![("pool.response", "1048576".to_owned())];
-    let fixture = Fixture { cluster: Cluster::started(18, &ClusterSpec { brokers: 1, configs, ..Default::default() }) };
+    let fixture = Fixture::with_small_response_memory();
     fixture.run(|kafka| async move {
         kafka.create_topic("busy", 1, 1, &[]).await;
         let large = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![0; 100_000])]);
         let mut consumer = SessionConsumer { kafka, version: 15, session_id: 0, epoch: 0 };
-        // The grant is 256 KiB, which has room for two batches.
+        // The fetch is granted 256 KiB of the response memory, so its response holds at most two batches.
         for (batches, waits) in [(1, true), (2, true), (3, false)] {
             consumer.kafka.send("busy", &large).await;
             let started = now();
@@ -276,8 +281,7 @@ fn unknown_topic(partitions: i32) -> FetchTopic {
 
 #[test]
 fn unread_response_without_records_counts_against_the_handler_memory() {
-    let configs = vec![("pool.response", "1048576".to_owned())];
-    let fixture = Fixture { cluster: Cluster::started(18, &ClusterSpec { brokers: 1, configs, ..Default::default() }) };
+    let fixture = Fixture::with_small_response_memory();
     let _stream = fixture.run(|kafka| async move {
         kafka.create_topic("busy", 1, 1, &[]).await;
         for _ in 0..2 {

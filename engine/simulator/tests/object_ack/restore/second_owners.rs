@@ -82,7 +82,7 @@ fn run(mut original: Fixture, second: SecondOwner, interlude: Interlude, is_stop
         copy_volumes(&mut original.cluster, &copy.cluster, is_stopped_for_copy);
     }
     if is_stopped_for_copy {
-        // Only a running owner can reject a copy, and a slow name service delays its start by several seconds.
+        // The original defends its buckets against the copy only while it runs, and slow DNS delays its restart.
         restart_until(&mut original.cluster, |cluster| cluster.metric(OWNED, "") == count_stores(cluster));
     }
     original.history.with(&partition(TOPIC), |copied| {
