@@ -11,7 +11,7 @@ workloads=$(realpath "$(dirname "$0")/../../../perf/workloads")
 scratch=$(mktemp -d)
 cluster=
 client=()
-trap '[[ -z $cluster ]] || kill "$cluster"; wait; rm -rf "$scratch"' EXIT
+trap '[[ -z $cluster ]] || kill "$cluster" || true; wait; rm -rf "$scratch"' EXIT
 
 # Starts a cluster with these options of `sakia dev`. Its ports avoid those of a developer's own cluster.
 start() {
