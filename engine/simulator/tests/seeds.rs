@@ -57,7 +57,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// once, and both scan the same stream. In seed 4010022588, a replica is removed and added again between two checks.
 /// In seeds 749167017 and 749167046, all nodes lose power in the last step, and writes wait for the challenge. In
 /// seed 2654408733, a check falls between the deletion of a partly backfilled log and that of its marker. In
-/// seed 2839792627, a cluster that was stopped for a copy of its volumes needs more than two seconds to start again.
+/// seed 2839792627, a cluster that was stopped for a copy of its volumes needs more than two seconds to start again. In
+/// seed 1155555428, deletions are slow while a new leader resets its log with the snapshot of many producers.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -82,6 +83,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_021_651_695,
     1_021_651_893,
     1_067_195_731,
+    1_155_555_428,
     1_283_048_350,
     1_283_048_603,
     2_200_515_034,

@@ -76,7 +76,8 @@ pub(crate) async fn complete_reset(dir: &Path, at: Offset) -> io::Result<()> {
     }
     // This also syncs the directory, so that everything above is durable before the reset file is removed.
     fs::replace_file(&dir.join(EPOCH_FILE), epochs.to_vec()).await?;
-    fs::remove_file(&path).await?;
+    // The reset file is as large as its snapshot, and appends are waiting.
+    delete_files(dir, &[path]).await?;
     // A reset file that reappeared after a power loss would discard the records that are appended next.
     fs::sync_dir(dir).await
 }

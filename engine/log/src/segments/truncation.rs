@@ -11,6 +11,7 @@ use sakia_protocol::ids::Offset;
 
 use super::{LogPosition, SegmentStore, list_snapshots, remove_segment};
 use crate::LogError;
+use crate::deletion::delete_files;
 use crate::index::SegmentIndex;
 use crate::limits::SCAN_BYTES;
 use crate::segment::{FileKind, Position, indexed};
@@ -98,10 +99,10 @@ impl SegmentStore {
     }
 
     async fn remove_snapshots_from(&self, from: Offset) -> Result<(), LogError> {
-        let snapshots = self.offline_on_error(list_snapshots(self.dir()).await)?;
-        for offset in snapshots.into_iter().filter(|offset| *offset >= from) {
-            self.remove_file(&self.path(FileKind::Snapshot, offset)).await?;
-        }
+        let mut snapshots = self.offline_on_error(list_snapshots(self.dir()).await)?;
+        snapshots.retain(|offset| *offset >= from);
+        let paths: Vec<_> = snapshots.into_iter().map(|offset| self.path(FileKind::Snapshot, offset)).collect();
+        self.offline_on_error(delete_files(self.dir(), &paths).await)?;
         Ok(())
     }
 }

@@ -3,16 +3,20 @@
 use std::time::Duration;
 
 use sakia_io::sim::{Crash, DiskFault};
-use sakia_io::{TaskPriority, fs, sleep, spawn, timeout};
+use sakia_io::{BLOCK, TaskPriority, fs, sleep, spawn, timeout};
+use sakia_protocol::epoch_cache::EpochCache;
 
 use super::harness::{
-    LIMIT, TestMachine, append, batch, closed, crashed, offset, open, outline, read_all, shared, small_segments,
+    LIMIT, TestMachine, append, batch, closed, crashed, offset, open, outline, produced, read_all, shared,
+    small_segments,
 };
 use crate::limits::JOURNAL_BYPASS_BYTES;
 use crate::log_dir::LogDir;
+use crate::producers::replay::producers_at;
+use crate::producers::snapshot;
 use crate::retention::RetentionConfig;
 use crate::segments::LOG_START_OFFSET_FILE;
-use crate::{DeletedRecords, Log, LogConfig};
+use crate::{DeletedRecords, Log, LogConfig, LogReset};
 
 const SEGMENTS: i64 = 8;
 const ENOSPC: i32 = 28;
@@ -62,6 +66,36 @@ fn pending_deletions_neither_delay_nor_hit_new_segments_of_the_same_name() {
         });
         assert_eq!(outline(&expected).last(), Some(&(SEGMENTS - 1, SEGMENTS, 0)));
         assert!(site.run(async { read_all(&open(expiring(), closed()).await).await }) == expected, "{operation}");
+    }
+}
+
+#[test]
+fn truncation_and_reset_do_not_wait_for_the_deletion_of_large_producer_snapshots() {
+    const PRODUCERS: i64 = 500;
+    for is_reset in [false, true] {
+        let site = TestMachine::new(1);
+        let disk = site.machine.disk();
+        site.run(async move {
+            let log = open(small_segments(), closed()).await;
+            for id in 0..PRODUCERS {
+                append(&log, &produced(id, 0, 0, 1)).await;
+            }
+            log.flush().await.unwrap();
+            let end = offset(PRODUCERS);
+            let snapshot = snapshot::encode(&producers_at(log.reader(), end).await.unwrap());
+            assert!(snapshot.len() > 2 * BLOCK, "only the deletion of a large file is slow");
+            disk.slow_deletions(Duration::from_secs(10));
+            let operation = async {
+                if is_reset {
+                    let epochs = EpochCache::of(&[(0, 0)]);
+                    log.reset(LogReset { at: end, start: end, epochs, producers: Some(snapshot.into()) }).await
+                } else {
+                    log.truncate(offset(1)).await
+                }
+            };
+            timeout(Duration::from_secs(1), operation).await.expect("the log waited for a deletion").unwrap();
+            assert_eq!(log.log_end_offset(), if is_reset { end } else { offset(1) });
+        });
     }
 }
 
