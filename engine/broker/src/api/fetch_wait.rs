@@ -46,7 +46,7 @@ struct Attempt {
 enum MemoryState {
     #[default]
     Sufficient,
-    /// The grant was smaller than the fetch's limits, and records were left out.
+    /// The grant was smaller than both the fetch's limits and the available bytes.
     Limited,
     /// The memory was overdrawn, and a batch did not fit into a small response.
     Starved,
@@ -189,11 +189,12 @@ impl DelayedFetch<'_> {
         results.extend(rejected);
         let has_status = |status| results.iter().any(|result| result.status == status);
         let bytes = results.iter().map(|result| result.data.record_bytes()).sum();
+        let available_bytes = session.available_bytes(&results);
         let memory = if bytes > allowed_bytes && context.response_memory.check_overdrawn(&permit) {
             MemoryState::Revoked
         } else if !may_exceed && has_status(ReadStatus::Withheld) {
             MemoryState::Starved
-        } else if is_memory_limited && (has_status(ReadStatus::Partial) || has_status(ReadStatus::Withheld)) {
+        } else if is_memory_limited && available_bytes > bytes_max {
             MemoryState::Limited
         } else {
             MemoryState::Sufficient
@@ -205,7 +206,6 @@ impl DelayedFetch<'_> {
         } else {
             RemoteReads::None
         };
-        let available_bytes = session.available_bytes(&results);
         (Attempt { is_expired, has_failed, bytes, available_bytes, memory, remote }, results, permit)
     }
 

@@ -273,6 +273,26 @@ fn small_memory_grant_ends_the_wait_for_min_bytes_only_if_it_leaves_records_out(
     });
 }
 
+#[test]
+fn partition_limit_below_a_small_memory_grant_does_not_end_the_wait_for_min_bytes() {
+    let fixture = Fixture::with_small_response_memory();
+    fixture.run(|kafka| async move {
+        kafka.create_topic("busy", 4, 1, &[]).await;
+        let large = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from(vec![0; 100_000])]);
+        for _ in 0..2 {
+            kafka.send("busy", &large).await;
+        }
+        let mut consumer = SessionConsumer { kafka, version: 15, session_id: 0, epoch: 0 };
+        // The limits add up to more than the grant, but the only partition with records stops at its own limit.
+        let mut topic = consumer.topic("busy", 4, 0);
+        topic.partitions[0].partition_max_bytes = 150_000;
+        let started = now();
+        let fetched = consumer.fetch(vec![topic], 200_000).await;
+        assert_eq!(fetched.iter().map(|partition| partition.2).sum::<usize>(), large.len());
+        assert!(now() - started >= SECOND);
+    });
+}
+
 /// Returns a topic entry with this many partitions, which the cluster does not have.
 fn unknown_topic(partitions: i32) -> FetchTopic {
     let partitions = (0..partitions).map(|partition| FetchPartition { partition, ..Default::default() }).collect();
