@@ -21,7 +21,7 @@ from support import containers
 from support.chart import CHART, HOST_IP, NAMESPACE, Pod, Release, helm
 from support.cluster import aws_variables, http_get, run_binary
 from support.containers import PACKAGES, Container, ContainerHost, is_healthy, output_of, podman, set_up_podman
-from support.environment import REPOSITORY, binary, require_program
+from support.environment import REPOSITORY, binary, data_root, require_program
 from support.kubernetes import ControlPlane
 from support.process import START_TIMEOUT
 from support.protocol.client import Connection
@@ -29,6 +29,7 @@ from support.security import CertificateAuthority
 from support.wait import eventually, wait_for
 
 BUILD_RELEASE = PACKAGES / "dist" / "build.sh"
+TRAIN = PACKAGES / "dist" / "train.sh"
 COMPOSE_FILE = PACKAGES / "docker" / "compose.yaml"
 SECURE_VALUES = PACKAGES / "helm" / "secure-values.yaml"
 BUCKET_COMMAND = ["bucket", "--data", "bucket", "--host", "0.0.0.0"]
@@ -115,6 +116,18 @@ def test_chart_and_instructions_have_the_version_of_the_workspace():
     workspace = dict(re.findall(r'^([\w-]+) = "(.*)"$', (REPOSITORY / "Cargo.toml").read_text(), re.MULTILINE))
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == workspace["version"]
     assert f"\nversion={workspace['version']}\n" in (REPOSITORY / "docs" / "INSTALL.md").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.serial
+def test_loads_that_train_a_release_succeed_and_leave_no_data(sandbox):
+    # The sandbox of a serial test can be in memory, which is too small for the loads.
+    on_disk = data_root(prefer_memory=False)
+    on_disk.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=on_disk) as scratch:
+        command = ["timeout", 500, TRAIN, binary("sakia"), sandbox.reserve_ports()]
+        output_of(*command, env=os.environ | {"TMPDIR": scratch}, timeout=540)
+        assert os.listdir(scratch) == []
 
 
 @pytest.fixture(scope="module")

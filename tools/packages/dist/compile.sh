@@ -56,7 +56,11 @@ profiles=$target/dist-profiles
 rm -rf "$profiles"
 # Build scripts are instrumented too, and their profiles stay apart from those of the training.
 build "-Cprofile-generate=$profiles/build"
-LLVM_PROFILE_FILE=$profiles/training/%p.profraw tools/packages/dist/train.sh "$binary"
+# If the training fails, no instrumented binary may remain where someone would take it for the release.
+mkdir -p "$profiles"
+mv "$binary" "$profiles/sakia"
+# The default temporary directory may be in memory, where brokers cannot use direct I/O.
+TMPDIR=$profiles LLVM_PROFILE_FILE=$profiles/training/%p.profraw tools/packages/dist/train.sh "$profiles/sakia"
 "$toolchain/bin/llvm-profdata" merge --output "$profiles/sakia.profdata" "$profiles/training"
 build "-Cprofile-use=$profiles/sakia.profdata"
 

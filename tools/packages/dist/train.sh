@@ -1,34 +1,49 @@
 #!/usr/bin/env bash
 # Runs the bundled workloads against `sakia dev`, so that an instrumented binary records a profile of them.
 #
-# Usage: train.sh BINARY
+# Usage: train.sh BINARY [PORT_BASE]
 #
 # The compiler takes code that the profile never reaches for cold, so a new hot path needs a load here.
 set -euo pipefail
 
 sakia=$1
+# The default avoids the ports of a developer's own cluster.
+port_base=${2:-29000}
 workloads=$(realpath "$(dirname "$0")/../../../perf/workloads")
 scratch=$(mktemp -d)
 cluster=
 client=()
-trap '[[ -z $cluster ]] || kill "$cluster" || true; wait; rm -rf "$scratch"' EXIT
 
-# Starts a cluster with these options of `sakia dev`. Its ports avoid those of a developer's own cluster.
+clean_up() {
+    local status=$?
+    [[ -z $cluster ]] || kill "$cluster" || true
+    wait
+    ((status == 0)) || tail -n 20 "$scratch/dev.log" "$scratch"/cluster/logs/* >&2 || true
+    rm -rf "$scratch"
+}
+trap clean_up EXIT
+
+# Starts a cluster with these options of `sakia dev`.
 start() {
-    "$sakia" dev --data "$scratch/cluster" --port-base 29000 "$@" > "$scratch/dev.log" 2>&1 &
+    # The loop below must not find the line of an earlier cluster.
+    : > "$scratch/dev.log"
+    "$sakia" dev --data "$scratch/cluster" --port-base "$port_base" "$@" > "$scratch/dev.log" 2>&1 &
     cluster=$!
-    client=(--bootstrap-server 127.0.0.1:29092)
+    client=(--bootstrap-server "127.0.0.1:$((port_base + 92))")
     until grep -qx ready "$scratch/dev.log"; do
-        kill -0 "$cluster" 2> /dev/null || { cat "$scratch/dev.log" >&2 && exit 1; }
+        kill -0 "$cluster" 2> /dev/null || exit 1
         sleep 1
     done
 }
 
-# A process writes its profile when it exits.
+# A process writes its profile when it exits, unless it crashes. `sakia dev` reports a crash but keeps running.
 stop() {
     kill "$cluster"
     wait "$cluster"
     cluster=
+    if grep -q '; restart ' "$scratch/dev.log"; then
+        exit 1
+    fi
     rm -r "$scratch/cluster"
 }
 
