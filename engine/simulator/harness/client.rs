@@ -605,17 +605,22 @@ impl KafkaClient {
         self.refresh(&[topic]).await.expect("metadata should be available");
         let view = self.topic(topic).expect("metadata should be available");
         let mut logs = Vec::new();
-        for (partition, index) in view.partitions.iter().zip(0_i32..) {
-            let leader = partition.leader.expect("partition should have a leader");
-            let leader_epoch = partition.leader_epoch;
-            let number = usize::try_from(index).expect("index is not negative");
+        for (number, index) in (0..view.partitions.len()).zip(0_i32..) {
             let end = self.offset(topic, number, LATEST).await.expect("leader should respond");
             let mut offset = self.offset(topic, number, EARLIEST).await.expect("leader should respond");
             let mut records = Vec::new();
             while offset < end {
+                let (_, partition) = self.partition(topic, number).await.expect("metadata should be available");
+                let leader = partition.leader.expect("partition should have a leader");
+                let leader_epoch = partition.leader_epoch;
                 let read =
                     FetchParams { id: view.id, partition: index, offset, leader_epoch, bytes_max: 1 << 20, rack: "" };
                 let entry = self.fetch(leader, read).await.expect("leader should respond");
+                if entry.error_code != 0 {
+                    // The leader or its epoch may have changed.
+                    self.refresh(&[topic]).await.expect("metadata should be available");
+                    continue;
+                }
                 let of = |bytes: Option<&[u8]>| bytes.unwrap_or_default().to_vec();
                 for_each_record(&entry.records.unwrap_or_default(), 1 << 20, |placed| {
                     records.push((of(placed.record.key), of(placed.record.value)));

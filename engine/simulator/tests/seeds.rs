@@ -58,7 +58,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// In seeds 749167017 and 749167046, all nodes lose power in the last step, and writes wait for the challenge. In
 /// seed 2654408733, a check falls between the deletion of a partly backfilled log and that of its marker. In
 /// seed 2839792627, a cluster that was stopped for a copy of its volumes needs more than two seconds to start again. In
-/// seed 1155555428, deletions are slow while a new leader resets its log with the snapshot of many producers.
+/// seed 1155555428, deletions are slow while a new leader resets its log with the snapshot of many producers. In
+/// seed 3717424715, the ISR shrinks while the records of an overfilled partition are read back.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -95,6 +96,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     3_469_588_311,
     3_469_588_508,
     3_471_683_279,
+    3_717_424_715,
     4_010_022_588,
 ];
 
