@@ -24,6 +24,8 @@ GENERATED_IDS = {
     "JoinGroup": "member_id",
     "ConsumerGroupHeartbeat": "member_id",
 }
+# The tagged fields that only Sakia sends to clients, which skip tags that they do not know.
+EXTENSIONS = {("DescribeLogDirs", "reserved_bytes")}
 
 _unordered, _masked, _listings = set(), set(), set()
 
@@ -82,7 +84,7 @@ class Normalizer:
             return {
                 field: self._value(api, requested, f"{path}.{field}".lstrip("."), item)
                 for field, item in value.items()
-                if (field, item) != ("tags", {})
+                if (field, item) != ("tags", {}) and (api, field) not in EXTENSIONS
             }
         if isinstance(value, list):
             if (api, path) in _listings:

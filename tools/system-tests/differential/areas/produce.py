@@ -30,7 +30,6 @@ area.deliberate("produce-decompression", "Produce|Fetch", OUTCOME, case="257 MiB
 area.deliberate("produce-offset-deltas", "Produce|Fetch", OUTCOME, case="gzip, offset deltas|offset deltas to gzip")
 area.deliberate("produce-offset-deltas", "Fetch", "payload", case="uncompressed, offset deltas")
 area.deliberate("produce-append-time", "Fetch", "max_ms", case="topic_rules: .*, LogAppendTime: stored")
-area.deliberate("produce-no-producer", "Fetch", "producer_id|producer_epoch|sequence", case="batch_headers", sakia=-1)
 area.deliberate("produce-record-errors", "Produce", f"{ENTRY}.record_errors", case="many record errors")
 
 HOUR_MS = 3_600_000
