@@ -10,7 +10,7 @@ use crate::options::{repository, target_dir};
 use crate::process::output_of;
 
 /// Move this forward after an optimization or an intended increase, and give the figures in the commit message.
-const COMMIT: &str = "00f18378bea9db6935a52c3dc451443ead517d09";
+const COMMIT: &str = "38acb7301928635dd05082298d39e5f7307660f3";
 
 /// Returns the release binary of [`COMMIT`], which is built once and kept in `target/reference`.
 pub(super) fn find_or_build() -> Result<PathBuf, BenchError> {
