@@ -11,7 +11,7 @@ declare_metrics! {
         /// Bytes written to the journals.
         pub(crate) journal_bytes: Counter = metric("sakia_journal_bytes_total"),
         /// Group commits that found the journal full and waited for segment writes instead. If this grows steadily, the
-        /// disk is saturated or `log.journal.bytes` is too small.
+        /// disk is saturated or `log.journal.bytes` is too small for the number of active partitions.
         pub(crate) journal_full: Counter = metric("sakia_journal_full_total"),
         /// Direct I/O writes to segments.
         pub(crate) segment_writes: Counter = metric("sakia_segment_writes_total"),

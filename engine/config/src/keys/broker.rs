@@ -575,9 +575,9 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
             let default = c.memory.default_journal_bytes(c.shards * c.log_dirs.len());
             c.journal_bytes = v.optional_usize().unwrap_or(default);
         }),
-        "The size of each shard's journal in each log directory. The journal holds small batches until they are \
-         written to their segments. A larger journal gives larger segment writes if many partitions are active, but \
-         takes more page cache, and more time to replay after a crash. The default is an eighth of \
+        "The maximum size of each shard's journal in each log directory. The journal holds small batches until they \
+         are written to their segments. A larger journal gives larger segment writes if many partitions are active, \
+         but takes more page cache, and more time to replay after a crash. The default is an eighth of \
          `memory.budget.bytes` divided among all journals, but at least 128 MiB and at most 1 GiB. The journals of a \
          log directory get about a sixteenth of its file system at most.",
     ),

@@ -7,7 +7,9 @@ use std::collections::VecDeque;
 
 use sakia_io::File;
 
-use crate::limits::{JOURNAL_FILES_BEFORE_WRITE_BEHIND, JOURNAL_FILES_MAX, TAIL_CHUNK_BYTES_MAX};
+use crate::limits::{
+    JOURNAL_FILE_BYTES_MIN, JOURNAL_FILES_BEFORE_WRITE_BEHIND, JOURNAL_FILES_MAX, TAIL_CHUNK_BYTES_MAX,
+};
 use crate::tail::JournalPin;
 
 pub(super) struct LiveFile {
@@ -21,6 +23,21 @@ pub(super) struct LiveFile {
     pub(super) needs_sync: bool,
     has_requested_writes: bool,
     is_stale: bool,
+}
+
+impl LiveFile {
+    /// Returns whether the next record belongs in another file.
+    ///
+    /// A file with few logs ends before `file_bytes_max`. A longer one would not make the segment writes of busy
+    /// logs larger, but would leave more dirty pages, which the kernel writes back in one burst.
+    pub(super) fn is_full(&self, file_bytes_max: usize) -> bool {
+        self.end >= self.whole_chunks_bytes().max(JOURNAL_FILE_BYTES_MIN).min(file_bytes_max)
+    }
+
+    /// Returns the size of one largest chunk for each log that pins the file.
+    fn whole_chunks_bytes(&self) -> usize {
+        self.pins.len() * TAIL_CHUNK_BYTES_MAX
+    }
 }
 
 pub(super) struct FreeFile {
@@ -125,7 +142,7 @@ impl JournalFiles {
         let finished = self.live.len().saturating_sub(1);
         let mut later_bytes = 0;
         for (position, file) in self.live.iter_mut().enumerate().take(finished).rev() {
-            let is_due = position < overdue || file.is_stale || later_bytes >= file.pins.len() * TAIL_CHUNK_BYTES_MAX;
+            let is_due = position < overdue || file.is_stale || later_bytes >= file.whole_chunks_bytes();
             later_bytes += file.end;
             if is_due && !std::mem::replace(&mut file.has_requested_writes, true) {
                 file.pins.iter().for_each(JournalPin::request_release);

@@ -59,7 +59,7 @@ use format::{JournalId, RecordHeader};
 pub struct Journal {
     id: JournalId,
     log_dir: PathBuf,
-    /// The size at which the next file is begun.
+    /// The size at which the next file is begun at the latest.
     file_bytes: usize,
     files: RefCell<JournalFiles>,
     next_sequence: Arc<NextSequence>,
@@ -248,7 +248,7 @@ impl Journal {
 
     /// Begins another file if the current one is full. Returns `false` if every file is live.
     async fn ensure_space(&self) -> io::Result<bool> {
-        if self.files.borrow_mut().current().is_some_and(|current| current.end < self.file_bytes) {
+        if self.files.borrow_mut().current().is_some_and(|current| !current.is_full(self.file_bytes)) {
             return Ok(true);
         }
         self.begin_next_file().await

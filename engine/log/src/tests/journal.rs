@@ -40,6 +40,14 @@ async fn open_logs(count: i32, config: LogConfig, resources: &LogResources, info
     logs
 }
 
+fn resources_with_journal(bytes: usize) -> LogResources {
+    let resources = resources(MEMORY);
+    let metrics = resources.journal.metrics.clone();
+    let registry = JournalRegistry::default();
+    let journal = Journal::start(Path::new("/data"), bytes, registry, DiskFullFlag::default(), metrics);
+    LogResources { journal, ..resources }
+}
+
 async fn open_one(config: LogConfig) -> Log {
     open_logs(1, config, &resources(MEMORY), closed()).await.remove(0)
 }
@@ -207,17 +215,51 @@ fn journal_stays_bounded_while_the_disk_is_slow_and_memory_is_short() {
 fn slow_log_does_not_make_the_journal_grow_to_its_full_size() {
     let site = TestMachine::new(4);
     site.run(async {
-        let resources = resources(MEMORY);
-        let metrics = resources.journal.metrics.clone();
-        let journal =
-            Journal::start(Path::new("/data"), 32 << 20, JournalRegistry::default(), DiskFullFlag::default(), metrics);
-        let logs = open_logs(2, LogConfig::default(), &LogResources { journal, ..resources }, closed()).await;
+        let logs = open_logs(2, LogConfig::default(), &resources_with_journal(32 << 20), closed()).await;
         for number in 0..120 {
             append_to_all(&logs[..1], 200_000, number).await;
             append_to_all(&logs[1..], 1, number).await;
         }
     });
     assert!(journal_files(&site).len() <= 4, "{:?}", journal_files(&site));
+}
+
+#[test]
+fn files_of_a_large_journal_grow_with_the_number_of_logs() {
+    let largest_file_mib = |log_count| {
+        let site = TestMachine::new(4);
+        site.run(async move {
+            let logs = open_logs(log_count, LogConfig::default(), &resources_with_journal(256 << 20), closed()).await;
+            for number in 0..200 / log_count {
+                append_to_all(&logs, 100_000, number.into()).await;
+            }
+        });
+        let sizes = journal_files(&site).into_iter().map(|path| site.machine.disk().content(&path).unwrap().len());
+        sizes.max().unwrap() >> 20
+    };
+    assert_eq!([1, 12, 24].map(largest_file_mib), [8, 12, 16]);
+}
+
+#[test]
+fn replay_ignores_the_remains_of_a_longer_use_of_a_file() {
+    let site = TestMachine::new(4);
+    let written = site.run(async {
+        let logs = open_logs(12, LogConfig::default(), &resources_with_journal(256 << 20), closed()).await;
+        for number in 0..6 {
+            append_to_all(&logs, 200_000, number).await;
+        }
+        for number in 6..300 {
+            append_to_all(&logs[..1], 200_000, number).await;
+        }
+        let mut written = Vec::new();
+        for log in &logs {
+            written.push((log.written_offset(), read_all(log).await));
+        }
+        written
+    });
+    // The batches fill eight files, so the first and longest one was reused.
+    assert!(journal_files(&site).len() <= 6, "{:?}", journal_files(&site));
+    assert!(recover(&site, Crash::Kill, 12) == written);
 }
 
 #[test]
