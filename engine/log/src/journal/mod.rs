@@ -59,8 +59,8 @@ use format::{JournalId, RecordHeader};
 pub struct Journal {
     id: JournalId,
     log_dir: PathBuf,
-    /// The size at which the next file is begun at the latest.
-    file_bytes: usize,
+    /// The size at which a file is full, however many logs have entries in it.
+    file_bytes_max: usize,
     files: RefCell<JournalFiles>,
     next_sequence: Arc<NextSequence>,
     registry: JournalRegistry,
@@ -103,7 +103,7 @@ impl Journal {
         let journal = Rc::new(Self {
             id,
             log_dir: log_dir.to_owned(),
-            file_bytes: capacity_bytes / JOURNAL_FILES_MAX,
+            file_bytes_max: capacity_bytes / JOURNAL_FILES_MAX,
             files: RefCell::default(),
             next_sequence: registry.register(id),
             registry,
@@ -159,7 +159,7 @@ impl Journal {
     /// uses the journal for as long as it can, because it shares them there.
     pub(crate) fn bypass_bytes(&self, is_durable: bool) -> usize {
         let limit = if is_durable { JOURNAL_RECORD_BYTES } else { JOURNAL_BYPASS_BYTES };
-        limit.min(self.file_bytes)
+        limit.min(self.file_bytes_max)
     }
 
     /// Returns a fence that excludes the records of all journals in the log directory so far.
@@ -236,7 +236,7 @@ impl Journal {
     fn collect_group(&self, record: &mut RecordBuilder, group: &mut Vec<Commit>) {
         let mut files = self.files.borrow_mut();
         let current = files.current().expect("the journal has space");
-        let limit = JOURNAL_GROUP_BYTES.min(self.file_bytes - current.end);
+        let limit = JOURNAL_GROUP_BYTES.min(self.file_bytes_max - current.end);
         while record.len() < limit {
             let Some(log) = self.queued.borrow_mut().pop_front() else { return };
             if let Some(commit) = log.upgrade().and_then(|log| log.begin_commit(record)) {
@@ -248,7 +248,7 @@ impl Journal {
 
     /// Begins another file if the current one is full. Returns `false` if every file is live.
     async fn ensure_space(&self) -> io::Result<bool> {
-        if self.files.borrow_mut().current().is_some_and(|current| !current.is_full(self.file_bytes)) {
+        if self.files.borrow_mut().current().is_some_and(|current| !current.is_full(self.file_bytes_max)) {
             return Ok(true);
         }
         self.begin_next_file().await

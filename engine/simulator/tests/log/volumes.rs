@@ -227,7 +227,8 @@ fn operator_ends_the_wait_of_an_older_copy_for_a_replica_that_is_gone() {
 #[test]
 fn replica_whose_last_journal_record_is_corrupt_gives_way() {
     for min_isr in ["1", "2"] {
-        let mut test = Fixture::new(Cluster::new(18, &ClusterSpec::default()), &[1, 2], min_isr);
+        let spec = ClusterSpec { configs: vec![("log.journal.bytes", "4194304".to_owned())], ..ClusterSpec::default() };
+        let mut test = Fixture::new(Cluster::new(18, &spec), &[1, 2], min_isr);
         test.produce();
         test.cluster.stop_clients(&test.history);
         test.cluster.crash_broker(1, Crash::Kill);
@@ -235,6 +236,7 @@ fn replica_whose_last_journal_record_is_corrupt_gives_way() {
         test.cluster.crash_broker(0, Crash::Kill);
         let disk = test.cluster.brokers[0].machine.disk();
         let journal = disk.list_dir(LOG_DIR).unwrap().into_iter().find(|name| name.starts_with("journal.")).unwrap();
+        assert_eq!(disk.list_dir(format!("{LOG_DIR}/{journal}")).unwrap(), ["00.journal"]);
         let path = format!("{LOG_DIR}/{journal}/00.journal");
         let content = disk.content(&path).unwrap();
         let position = content.windows(6).rposition(|bytes| bytes == b"orders").unwrap() + 20;
