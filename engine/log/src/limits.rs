@@ -13,9 +13,9 @@ pub const TAIL_CHUNK_BYTES_MAX: usize = 1024 * 1024;
 /// The number of files into which a journal is divided. While all of them are needed, appends bypass the journal.
 pub const JOURNAL_FILES_MAX: usize = 16;
 
-/// A journal file is sized for at least this many logs. Smaller files would cost more syncs, because a log with
-/// `flush.messages` or `flush.ms` may have to sync its segment once per file.
-pub const JOURNAL_FILE_LOGS_MIN: usize = 8;
+/// A journal file with few logs does not end before it has this size. Smaller files would cost more syncs, because a
+/// log with `flush.messages` or `flush.ms` may have to sync its segment once per file.
+pub const JOURNAL_FILE_BYTES_MIN: usize = 8 * 1024 * 1024;
 
 /// The number of needed journal files beyond which logs write their partly filled chunks to free the oldest file.
 pub const JOURNAL_FILES_BEFORE_WRITE_BEHIND: usize = 12;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use sakia_io::File;
 
 use crate::limits::{
-    JOURNAL_FILE_LOGS_MIN, JOURNAL_FILES_BEFORE_WRITE_BEHIND, JOURNAL_FILES_MAX, TAIL_CHUNK_BYTES_MAX,
+    JOURNAL_FILE_BYTES_MIN, JOURNAL_FILES_BEFORE_WRITE_BEHIND, JOURNAL_FILES_MAX, TAIL_CHUNK_BYTES_MAX,
 };
 use crate::tail::JournalPin;
 
@@ -28,14 +28,15 @@ pub(super) struct LiveFile {
 impl LiveFile {
     /// Returns whether the next record belongs in another file.
     ///
-    /// The size of a file is proportional to the number of its logs. More than one largest chunk per log would not make
-    /// the segment writes larger, but would leave more dirty pages, which the kernel writes back in one burst.
-    ///
-    /// The smallest file has at most half of `file_bytes_max`, so that journals of all sizes behave alike.
+    /// A file with few logs ends before `file_bytes_max`. A longer one would not make the segment writes of busy
+    /// logs larger, but would leave more dirty pages, which the kernel writes back in one burst.
     pub(super) fn is_full(&self, file_bytes_max: usize) -> bool {
-        let bytes_per_log = TAIL_CHUNK_BYTES_MAX.min(file_bytes_max / (2 * JOURNAL_FILE_LOGS_MIN));
-        let logs = self.pins.len().max(JOURNAL_FILE_LOGS_MIN);
-        self.end >= file_bytes_max.min(logs * bytes_per_log)
+        self.end >= self.whole_chunks_bytes().max(JOURNAL_FILE_BYTES_MIN).min(file_bytes_max)
+    }
+
+    /// Returns the size of one largest chunk for each log that pins the file.
+    fn whole_chunks_bytes(&self) -> usize {
+        self.pins.len() * TAIL_CHUNK_BYTES_MAX
     }
 }
 
@@ -141,7 +142,7 @@ impl JournalFiles {
         let finished = self.live.len().saturating_sub(1);
         let mut later_bytes = 0;
         for (position, file) in self.live.iter_mut().enumerate().take(finished).rev() {
-            let is_due = position < overdue || file.is_stale || later_bytes >= file.pins.len() * TAIL_CHUNK_BYTES_MAX;
+            let is_due = position < overdue || file.is_stale || later_bytes >= file.whole_chunks_bytes();
             later_bytes += file.end;
             if is_due && !std::mem::replace(&mut file.has_requested_writes, true) {
                 file.pins.iter().for_each(JournalPin::request_release);

@@ -215,7 +215,7 @@ fn journal_stays_bounded_while_the_disk_is_slow_and_memory_is_short() {
 fn slow_log_does_not_make_the_journal_grow_to_its_full_size() {
     let site = TestMachine::new(4);
     site.run(async {
-        let logs = open_logs(2, LogConfig::default(), &resources_with_journal(64 << 20), closed()).await;
+        let logs = open_logs(2, LogConfig::default(), &resources_with_journal(32 << 20), closed()).await;
         for number in 0..120 {
             append_to_all(&logs[..1], 200_000, number).await;
             append_to_all(&logs[1..], 1, number).await;
@@ -225,12 +225,11 @@ fn slow_log_does_not_make_the_journal_grow_to_its_full_size() {
 }
 
 #[test]
-fn files_of_a_journal_grow_with_the_number_of_logs() {
-    let largest_file_mib = |journal_bytes, log_count| {
+fn files_of_a_large_journal_grow_with_the_number_of_logs() {
+    let largest_file_mib = |log_count| {
         let site = TestMachine::new(4);
         site.run(async move {
-            let resources = resources_with_journal(journal_bytes);
-            let logs = open_logs(log_count, LogConfig::default(), &resources, closed()).await;
+            let logs = open_logs(log_count, LogConfig::default(), &resources_with_journal(256 << 20), closed()).await;
             for number in 0..200 / log_count {
                 append_to_all(&logs, 100_000, number.into()).await;
             }
@@ -238,8 +237,7 @@ fn files_of_a_journal_grow_with_the_number_of_logs() {
         let sizes = journal_files(&site).into_iter().map(|path| site.machine.disk().content(&path).unwrap().len());
         sizes.max().unwrap() >> 20
     };
-    assert_eq!([1, 12, 24].map(|logs| largest_file_mib(256 << 20, logs)), [8, 12, 16]);
-    assert_eq!([1, 12, 24].map(|logs| largest_file_mib(64 << 20, logs)), [2, 3, 4]);
+    assert_eq!([1, 12, 24].map(largest_file_mib), [8, 12, 16]);
 }
 
 #[test]

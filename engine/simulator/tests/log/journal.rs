@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sim::Crash;
+use sakia_io::sim::{Crash, sample_seeds};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 
@@ -33,8 +33,12 @@ fn start_cluster(seed: u64) -> (Cluster, TopicPartition) {
 }
 
 fn start_cluster_with_shards(seed: u64, shards: usize) -> (Cluster, TopicPartition) {
-    let configs = vec![("replica.high.watermark.checkpoint.interval.ms", "3600000".to_owned())];
-    let cluster = Cluster::started(seed, &ClusterSpec { configs, shards, ..ClusterSpec::default() });
+    start_cluster_with(seed, ClusterSpec { shards, ..ClusterSpec::default() })
+}
+
+fn start_cluster_with(seed: u64, mut spec: ClusterSpec) -> (Cluster, TopicPartition) {
+    spec.configs.push(("replica.high.watermark.checkpoint.interval.ms", "3600000".to_owned()));
+    let cluster = Cluster::started(seed, &spec);
     let topic_configs = [("min.insync.replicas", "2"), ("remote.wal.storage.enable", "false")];
     cluster.create_topic(TOPIC, 1, 2, &topic_configs);
     let tp = (TOPIC.to_owned(), 0);
@@ -138,6 +142,26 @@ pub fn acknowledged_records_survive_kill_of_all_brokers() {
     produce(&cluster, &history, &tp, "w0", 20, SMALL_VALUE_BYTES);
     kill_brokers(&mut cluster);
     checks::finish(&mut cluster, &history, &[]);
+}
+
+/// Covers R1. The journals of the random scenarios are too small for a file to end early, because the checkers have to
+/// read them again and again.
+#[test]
+#[ignore = "slow"]
+fn acknowledged_records_survive_kill_while_journal_files_end_early() {
+    const FILE_BYTES_MAX: usize = 16 << 20;
+    for seed in sample_seeds(1..=4) {
+        let configs = vec![("log.journal.bytes", (16 * FILE_BYTES_MAX).to_string())];
+        let (mut cluster, tp) = start_cluster_with(seed, ClusterSpec { configs, ..ClusterSpec::default() });
+        let history = History::new();
+        produce(&cluster, &history, &tp, "w0", cluster.world.random().within(100..250), 200_000);
+        let disk = cluster.brokers[0].machine.disk();
+        let journal = disk.list_dir(LOG_DIR).unwrap().into_iter().find(|name| name.starts_with("journal.")).unwrap();
+        let file_bytes = |name| disk.content(format!("{LOG_DIR}/{journal}/{name}")).unwrap().len();
+        assert!(["00.journal", "01.journal"].map(file_bytes).iter().all(|bytes| *bytes < FILE_BYTES_MAX * 3 / 4));
+        kill_brokers(&mut cluster);
+        checks::finish(&mut cluster, &history, &[]);
+    }
 }
 
 /// Covers R5.
