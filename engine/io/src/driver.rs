@@ -9,6 +9,7 @@
 //!   any order.
 //! - A driver never wakes a task or calls into the executor. It only returns completions from `turn`.
 
+use std::any::Any;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
@@ -92,6 +93,9 @@ impl fmt::Debug for Handle {
         write!(f, "Handle({})", self.0.number)
     }
 }
+
+/// A socket that belongs to no shard, in the form that its driver has chosen.
+pub type DetachedSocket = Box<dyn Any + Send>;
 
 /// Reserves a file range or a stream for an in-flight write or send, and releases it when dropped.
 ///
@@ -293,6 +297,11 @@ pub trait Driver {
 
     /// Implements [`crate::Stream::buffer_in_kernel`].
     fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize;
+    /// Gives up a stream that has no operation in flight. Its handle number must not be used again.
+    fn detach_stream(&mut self, number: u64) -> DetachedSocket;
+    /// Adopts a stream that a driver of this process has detached, and returns its new handle number. Returns `None` if
+    /// the stream was closed when its previous shard stopped.
+    fn attach_stream(&mut self, socket: DetachedSocket) -> Option<u64>;
     /// Returns the resolver that all shards of the process share.
     fn resolver(&self) -> Resolver;
     /// Returns monotonic time. In production, all shards of a process share one clock.

@@ -82,7 +82,7 @@ pub use mailbox::{Closed, Receiver, Sender, TrySendError, mailbox};
 pub use memory::{
     Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer, prefetch, start_prefault_thread,
 };
-pub use net::{Listener, Stream};
+pub use net::{DetachedStream, Listener, Stream};
 pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use poll_monitor::{attribute_stall, maybe_yield, poll_started_at, should_yield, take_longest_poll};
 pub use preflight::{IoUringError, PreflightError, preflight, write_remedy};

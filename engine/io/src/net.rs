@@ -11,7 +11,7 @@ use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::driver::{Handle, InFlightGuard, Op, Outcome};
+use crate::driver::{DetachedSocket, Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::{ACCEPT_BACKOFF, CONFIRMATION_BACKOFF, CONNECTION_ATTEMPT_DELAY};
 use crate::operation::{Operation, expect_done, submit};
@@ -266,5 +266,28 @@ impl Stream {
 
     pub fn peer(&self) -> SocketAddr {
         self.peer
+    }
+
+    /// Takes the socket out of the current shard, so that another shard of the process can use it. No data is lost.
+    ///
+    /// # Panics
+    /// Panics if the stream has a clone, or an operation in flight.
+    pub fn detach(self) -> DetachedStream {
+        let number = self.handle.into_number().expect("a stream that is in use cannot be detached");
+        DetachedStream { socket: current().driver(|driver| driver.detach_stream(number)), peer: self.peer }
+    }
+}
+
+/// A TCP connection on its way from one shard to another.
+pub struct DetachedStream {
+    socket: DetachedSocket,
+    peer: SocketAddr,
+}
+
+impl DetachedStream {
+    /// Makes the connection belong to the current shard. May return `None` if its previous shard has stopped.
+    pub fn attach(self) -> Option<Stream> {
+        let number = current().driver(|driver| driver.attach_stream(self.socket))?;
+        Some(Stream::new(number, self.peer))
     }
 }

@@ -13,7 +13,9 @@ use tracing::warn;
 
 use crate::authentication;
 use crate::close_log::CloseLog;
-use crate::connection::{CloseReason, Connection, ConnectionLimits, ListenerInfo, RequestHandler, serve};
+use crate::connection::{
+    CloseReason, Connection, ConnectionLimits, DetachedConnection, ListenerInfo, RequestHandler, serve,
+};
 use crate::connection_quotas::{ConnectionPermit, ConnectionPolicy, ConnectionQuotas, ConnectionRejection};
 use crate::metrics::ConnectionMetrics;
 use crate::request_memory::RequestMemory;
@@ -146,17 +148,31 @@ impl<H: RequestHandler> Acceptor<H> {
         let connection_id = self.config.next_connection_id.fetch_add(1, Ordering::Relaxed);
         let acceptor = self.clone();
         spawn(TaskPriority::Foreground, async move {
-            let Self { handler, config, close_log, .. } = &*acceptor;
-            if let Some(connection) = acceptor.establish(stream, listener, connection_id).await {
+            match acceptor.establish(stream, listener, connection_id).await {
                 // The box keeps the state of a served connection out of those that are authenticating.
-                Box::pin(serve(connection, handler, &config.request_memory, close_log)).await;
-            }
-            drop(permit);
-            if let Some(metrics) = &config.metrics {
-                metrics.record_closed();
+                Some(connection) => Box::pin(acceptor.serve(connection, Default::default(), permit)).await,
+                None => acceptor.config.metrics.iter().for_each(ConnectionMetrics::record_closed),
             }
         })
         .detach();
+    }
+
+    /// Continues to serve a connection that the handler of another shard has passed on.
+    pub fn attach(self: &Rc<Self>, connection: DetachedConnection, state: H::ConnectionState) {
+        let Some((connection, permit)) = connection.attach(self.config.limits) else { return };
+        self.config.metrics.iter().for_each(ConnectionMetrics::record_attached);
+        let acceptor = self.clone();
+        spawn(TaskPriority::Foreground, async move { acceptor.serve(connection, state, permit).await }).detach();
+    }
+
+    /// Serves a connection until it is closed or moves to another shard.
+    async fn serve(&self, connection: Connection, state: H::ConnectionState, permit: ConnectionPermit) {
+        let Self { handler, config, close_log, .. } = self;
+        let Some(shard) = serve(&connection, &state, handler, &config.request_memory, close_log).await else {
+            return config.metrics.iter().for_each(ConnectionMetrics::record_closed);
+        };
+        config.metrics.iter().for_each(ConnectionMetrics::record_detached);
+        handler.move_connection(shard, DetachedConnection::detach(connection, permit), state).await;
     }
 
     /// Returns the connection once its client has authenticated. A failure is logged and counted.

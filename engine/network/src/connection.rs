@@ -9,16 +9,19 @@
 //! the earlier responses have been sent, because the client decides how long that takes. The same holds for a produce
 //! request that follows a request of another type, because it cannot reserve handler memory before then.
 //!
+//! A busy connection may continue on another shard: `placement` decides that, and `detached` carries it there.
+//!
 //! A malformed frame closes only its own connection.
 
+mod detached;
 mod frames;
+mod placement;
 mod responses;
 #[cfg(test)]
 mod tests;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -31,7 +34,7 @@ use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::Either;
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Instant, attribute_stall, now, should_yield, sleep_until, timeout, yield_now};
+use sakia_io::{Instant, attribute_stall, now, should_yield, sleep, sleep_until, timeout, yield_now};
 use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{GaugeGuard, LimitGauge};
 use sakia_protocol::api::ApiKey;
@@ -50,8 +53,11 @@ use crate::request_memory::RequestMemory;
 use crate::response_memory::ResponsePermit;
 use crate::tls::TlsAcceptor;
 use crate::transport::Transport;
+pub use detached::DetachedConnection;
 pub(crate) use frames::describe_foreign_protocol;
-use frames::{BASE_BUFFER_BYTES, FrameReader};
+use frames::{BASE_BUFFER_BYTES, FrameReader, ReceiveBuffer};
+pub use placement::ConnectionPlacement;
+use placement::{ConnectionLoad, RENEWAL_INTERVAL};
 use responses::write_responses;
 
 /// How long earlier requests have to complete after the peer has sent an invalid one. The connection is then closed
@@ -92,6 +98,7 @@ impl ListenerInfo {
 }
 
 /// The library that a client has named in its ApiVersions request (KIP-511).
+#[derive(Clone)]
 pub struct ClientSoftware {
     pub name: String,
     pub version: String,
@@ -339,6 +346,26 @@ pub trait RequestHandler: 'static {
         REQUESTS_IN_FLIGHT_MAX
     }
 
+    /// Returns the claims of busy connections, if the process has other shards to which they can move.
+    fn placement(&self) -> Option<&ConnectionPlacement> {
+        None
+    }
+
+    /// Returns whether [`Self::move_connection`] can carry this state to another shard.
+    fn is_movable(&self, _state: &Self::ConnectionState) -> bool {
+        false
+    }
+
+    /// Passes a connection to `shard`, which must call [`Acceptor::attach`](crate::acceptor::Acceptor::attach).
+    fn move_connection(
+        &self,
+        _shard: usize,
+        _connection: DetachedConnection,
+        _state: Self::ConnectionState,
+    ) -> impl Future<Output = ()> {
+        async { unreachable!("the handler's connections are not movable") }
+    }
+
     /// Responds to the ApiVersions request of a client that has yet to authenticate with SASL. No other request of such
     /// a client reaches the handler.
     fn api_versions(&self, request: &Request) -> Response;
@@ -439,6 +466,9 @@ pub(crate) struct Connection {
     id: u64,
     client_software: Rc<OnceCell<ClientSoftware>>,
     limits: ConnectionLimits,
+    /// The received bytes while no reader has them, which is during a move to another shard.
+    unparsed: Cell<ReceiveBuffer>,
+    load: RefCell<ConnectionLoad>,
     /// The in-flight requests, in request order, and their total size.
     in_flight: RefCell<VecDeque<PendingResponse>>,
     in_flight_bytes: Cell<usize>,
@@ -475,6 +505,8 @@ impl Connection {
             id,
             client_software: Rc::default(),
             limits,
+            unparsed: Cell::default(),
+            load: RefCell::default(),
             in_flight: RefCell::default(),
             in_flight_bytes: Cell::new(0),
             blocked_reader: Cell::new(None),
@@ -504,7 +536,11 @@ impl Connection {
 
     /// Waits until the responses to all in-flight requests have been sent.
     async fn wait_for_responses(&self) {
-        self.block_reader_until(|| self.in_flight.borrow().is_empty() && !self.is_sending.get()).await;
+        self.block_reader_until(|| self.is_quiescent()).await;
+    }
+
+    fn is_quiescent(&self) -> bool {
+        self.in_flight.borrow().is_empty() && !self.is_sending.get()
     }
 
     fn block_reader_until(&self, is_ready: impl Fn() -> bool) -> impl Future<Output = ()> {
@@ -538,6 +574,16 @@ impl Connection {
         }
     }
 
+    /// Renews the connection's claim on its shard for as long as it has one, and again whenever it gets one.
+    async fn run_renewal_loop(&self) {
+        loop {
+            // No waker is needed, because the reader makes a claim earlier in the same task.
+            poll_fn(|_| if self.load.borrow().has_claim() { Poll::Ready(()) } else { Poll::Pending }).await;
+            sleep(RENEWAL_INTERVAL).await;
+            self.load.borrow_mut().renew();
+        }
+    }
+
     fn attribute_stall(&self) {
         attribute_stall(|| match &*self.active_request.borrow() {
             Some(label) => label.describe(&self.principal, self.peer),
@@ -553,33 +599,49 @@ impl Connection {
     }
 }
 
-/// Serves a connection until the peer disconnects, is idle, sends an invalid request or stalls, or until the handler
-/// returns [`Response::Close`].
-pub(crate) async fn serve(
-    connection: Connection,
-    handler: &Rc<impl RequestHandler>,
-    memory: &RequestMemory,
-    close_log: &Rc<CloseLog>,
-) {
-    if let Some(reason) = read_and_write(&connection, handler, memory).await {
-        handler.on_connection_rejected();
-        close_log.warn(connection.peer, &reason);
-    }
-    let _ = connection.transport.shutdown().await;
+/// Why a shard has stopped serving a connection.
+enum ServiceEnd {
+    /// The reason is present if the connection is closed because of the peer's behavior.
+    Close(Option<String>),
+    /// The index of the shard that takes the connection over.
+    Move(usize),
 }
 
-/// Runs the reader and the writer. Returns the reason if the connection is closed because of the peer's behavior.
-async fn read_and_write(
+/// Serves a connection until the peer disconnects, is idle, sends an invalid request or stalls, or until the handler
+/// returns [`Response::Close`]. Returns a shard if the connection is to continue there instead.
+pub(crate) async fn serve<H: RequestHandler>(
     connection: &Connection,
-    handler: &Rc<impl RequestHandler>,
+    state: &H::ConnectionState,
+    handler: &Rc<H>,
     memory: &RequestMemory,
-) -> Option<String> {
+    close_log: &Rc<CloseLog>,
+) -> Option<usize> {
+    match read_and_write(connection, state, handler, memory).await {
+        ServiceEnd::Move(shard) => return Some(shard),
+        ServiceEnd::Close(Some(reason)) => {
+            handler.on_connection_rejected();
+            close_log.warn(connection.peer, &reason);
+        }
+        ServiceEnd::Close(None) => {}
+    }
+    let _ = connection.transport.shutdown().await;
+    None
+}
+
+/// Runs the reader and the writer.
+async fn read_and_write<H: RequestHandler>(
+    connection: &Connection,
+    state: &H::ConnectionState,
+    handler: &Rc<H>,
+    memory: &RequestMemory,
+) -> ServiceEnd {
     let handler_memory = Rc::new(ConnectionMemory::new(handler.resources()));
     let mut writer = pin!(write_responses(connection, &**handler, &handler_memory));
     // When either half ends, the other is stopped too. Otherwise a peer could keep a connection that the handler
     // closed.
     let end = {
-        let mut reader = pin!(read_requests(connection, handler, memory, &handler_memory));
+        let mut reader = pin!(read_requests(connection, state, handler, memory, &handler_memory));
+        let mut renewal = pin!(connection.run_renewal_loop());
         let mut idle = pin!(connection.wait_until_idle());
         poll_fn(|cx| {
             // The reader must be polled first, because it does not wake the writer.
@@ -587,7 +649,7 @@ async fn read_and_write(
             if connection.is_starting.get() {
                 connection.attribute_stall();
             }
-            if let Poll::Ready(Err(end)) = read {
+            if let Poll::Ready(end) = read {
                 return Poll::Ready(Either::Left(end));
             }
             let has_requests = !connection.in_flight.borrow().is_empty();
@@ -598,34 +660,49 @@ async fn read_and_write(
             if let Poll::Ready(reason) = written {
                 return Poll::Ready(Either::Right(reason));
             }
-            idle.as_mut().poll(cx).map(|()| Either::Left(CloseReason::Disconnected))
+            let _ = renewal.as_mut().poll(cx);
+            idle.as_mut().poll(cx).map(|()| Either::Left(Err(CloseReason::Disconnected)))
         })
         .await
     };
-    let reason = match end {
+    let end = match end {
+        Either::Left(Ok(shard)) => ServiceEnd::Move(shard),
         // The peer is gone, so pending responses are discarded.
-        Either::Left(CloseReason::Disconnected) => None,
-        Either::Left(CloseReason::Rejected(reason)) => {
+        Either::Left(Err(CloseReason::Disconnected)) => ServiceEnd::Close(None),
+        Either::Left(Err(CloseReason::Rejected(reason))) => {
             connection.is_draining.set(true);
-            Some(timeout(DRAIN_TIMEOUT, writer).await.ok().flatten().unwrap_or(reason))
+            ServiceEnd::Close(Some(timeout(DRAIN_TIMEOUT, writer).await.ok().flatten().unwrap_or(reason)))
         }
-        Either::Right(reason) => reason,
+        Either::Right(reason) => ServiceEnd::Close(reason),
     };
     handler_memory.close();
-    reason
+    end
 }
 
+/// Reads and starts requests. Returns a shard once the connection is ready to move there.
 async fn read_requests<H: RequestHandler>(
     connection: &Connection,
+    state: &H::ConnectionState,
     handler: &Rc<H>,
     memory: &RequestMemory,
     handler_memory: &Rc<ConnectionMemory>,
-) -> Result<Infallible, CloseReason> {
+) -> Result<usize, CloseReason> {
     let mut frames = FrameReader::new(connection, memory);
     let mut parser = RequestParser::new(connection, handler_memory.clone());
-    let state = H::ConnectionState::default();
     loop {
         let bytes = frames.next_frame_bytes().await?;
+        let place = |placement| connection.load.borrow_mut().maybe_place(placement, || handler.is_movable(state));
+        if let Some(shard) = handler.placement().and_then(place) {
+            parser.announce_next_request();
+            connection.wait_for_responses().await;
+            if let Some(unmuted) = handler.wait_if_muted(state) {
+                unmuted.await;
+            }
+            if handler.is_movable(state) {
+                frames.suspend();
+                return Ok(shard);
+            }
+        }
         if !H::IS_CONCURRENT && bytes > BASE_BUFFER_BYTES {
             let api_key = frames.next_api_key().await?;
             let is_produce = api_key == ApiKey::Produce.key();
@@ -638,9 +715,9 @@ async fn read_requests<H: RequestHandler>(
                 connection.wait_for_responses().await;
             }
         }
-        connection.wait_for_capacity(bytes, handler.in_flight_limit(&state)).await;
+        connection.wait_for_capacity(bytes, handler.in_flight_limit(state)).await;
         let mut unmuted_at = Instant::START;
-        if let Some(unmuted) = handler.wait_if_muted(&state) {
+        if let Some(unmuted) = handler.wait_if_muted(state) {
             unmuted.await;
             unmuted_at = now();
         }
@@ -664,7 +741,7 @@ async fn read_requests<H: RequestHandler>(
         let stats = request.stats.clone();
         let in_flight = InFlightRequest { label, position: parser.parsed, bytes, arrived_at, stats };
         connection.is_starting.set(true);
-        let response = handler.start(request, &state).await;
+        let response = handler.start(request, state).await;
         connection.is_starting.set(false);
         let pending = PendingResponse { request: in_flight, queued_guard: handler.track_queued_response(), response };
         connection.in_flight.borrow_mut().push_back(pending);

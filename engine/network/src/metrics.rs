@@ -24,8 +24,10 @@ declare_metrics! {
         /// Bytes of responses to clients and other brokers.
         sent_bytes: Counter = metric("kafka_server_socket_server_metrics_outgoing_byte_total")
             .kafka("kafka.server:type=socket-server-metrics,name=outgoing-byte-total,listener=*,networkProcessor=*"),
-        /// Open connections that the shard has accepted.
+        /// Open connections that the shard serves.
         open_by_shard: Gauges = metric("sakia_shard_connections").labels(&["shard"]),
+        /// Busy connections that have moved to a shard with fewer of them.
+        moved: Counter = metric("sakia_connection_moves_total"),
         /// Bytes of completed requests on the shard's connections.
         received_bytes_by_shard: Counters = metric("sakia_shard_received_bytes_total").labels(&["shard"]),
         /// Bytes of responses on the shard's connections.
@@ -37,7 +39,9 @@ impl SocketMetrics {
     /// Returns the handles with which one shard counts its connections.
     pub fn connections(&self, shard: &str) -> ConnectionMetrics {
         ConnectionMetrics {
-            open: [self.open.clone(), self.open_by_shard.with(&[shard])],
+            open: self.open.clone(),
+            open_on_shard: self.open_by_shard.with(&[shard]),
+            moved: self.moved.clone(),
             opened: self.opened.clone(),
             closed: self.closed.clone(),
         }
@@ -55,21 +59,33 @@ impl SocketMetrics {
 
 /// One shard's handles to the connection counts of [`SocketMetrics`].
 pub struct ConnectionMetrics {
-    /// The series of the broker and that of the shard.
-    open: [Gauge; 2],
+    open: Gauge,
+    open_on_shard: Gauge,
+    moved: Counter,
     opened: Counter,
     closed: Counter,
 }
 
 impl ConnectionMetrics {
     pub(crate) fn record_opened(&self) {
-        self.open.iter().for_each(|open| open.add(1));
+        self.open.add(1);
+        self.open_on_shard.add(1);
         self.opened.increment();
     }
 
     pub(crate) fn record_closed(&self) {
-        self.open.iter().for_each(|open| open.add(-1));
+        self.open.add(-1);
+        self.open_on_shard.add(-1);
         self.closed.increment();
+    }
+
+    pub(crate) fn record_detached(&self) {
+        self.open_on_shard.add(-1);
+    }
+
+    pub(crate) fn record_attached(&self) {
+        self.open_on_shard.add(1);
+        self.moved.increment();
     }
 }
 

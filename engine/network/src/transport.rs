@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_io::{Stream, timeout};
+use sakia_io::{DetachedStream, Stream, timeout};
 
 use crate::tls::TlsSession;
 
@@ -25,6 +25,19 @@ pub struct Transport {
     tls: Option<Box<TlsSession>>,
 }
 
+/// A [`Transport`] on its way to another shard.
+pub(crate) struct DetachedTransport {
+    stream: DetachedStream,
+    tls: Option<Box<TlsSession>>,
+}
+
+impl DetachedTransport {
+    /// See [`DetachedStream::attach`].
+    pub(crate) fn attach(self) -> Option<Transport> {
+        Some(Transport { stream: self.stream.attach()?, tls: self.tls })
+    }
+}
+
 impl Transport {
     pub fn plain(stream: Stream) -> Self {
         Self { stream, tls: None }
@@ -32,6 +45,11 @@ impl Transport {
 
     pub(crate) fn encrypted(stream: Stream, session: TlsSession) -> Self {
         Self { stream, tls: Some(Box::new(session)) }
+    }
+
+    /// See [`Stream::detach`].
+    pub(crate) fn detach(self) -> DetachedTransport {
+        DetachedTransport { stream: self.stream.detach(), tls: self.tls }
     }
 
     pub fn peer(&self) -> SocketAddr {

@@ -27,7 +27,7 @@ use crate::limits::RESPONSE_OBJECTS_MAX;
 use crate::wal::index_set::IndexSet;
 use crate::wal::reference::{REFERENCE_LENGTH, ReferencedObject};
 
-/// The upper bound of `num.replica.fetchers`.
+/// The number of fetcher indexes, and the upper bound of `num.replica.fetchers`.
 pub const FETCHERS_MAX: u8 = 16;
 
 const VERSION: u8 = 1;

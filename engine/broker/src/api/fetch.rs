@@ -269,6 +269,7 @@ async fn handle_consumer_fetch(
     partitions.sort_by_key(|entry| is_rejected_before_read(entry.data.error));
     let session_id =
         context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64);
+    state.fetch_session_id.set(session_id);
     let body = FetchResponseBody { session_id, isolation, screened, ..FetchResponseBody::new(partitions) };
     match encode_fetch_response(context, request, body).await {
         Response::Frame(pieces) => {

@@ -10,6 +10,7 @@ mod alter_configs;
 mod alter_replica_log_dirs;
 mod api_versions;
 mod authorization;
+mod client_connection;
 mod client_software;
 mod client_zone;
 mod consumer_groups;
@@ -58,13 +59,15 @@ use std::sync::Arc;
 
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::server::FORWARDED_APIS;
+use sakia_io::Sender;
 use sakia_metadata::Image;
 use sakia_metadata::image::TopicImage;
 use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{Gauge, GaugeGuard};
 use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{
-    CompletedRequest, LocalFuture, REQUESTS_IN_FLIGHT_MAX, Request, RequestHandler, Response,
+    CompletedRequest, ConnectionPlacement, DetachedConnection, LocalFuture, REQUESTS_IN_FLIGHT_MAX, Request,
+    RequestHandler, Response,
 };
 use sakia_network::handler_memory::HandlerResources;
 use sakia_network::metrics::SocketTraffic;
@@ -76,18 +79,14 @@ use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_replica::fetch_session::ReplicaSessionSlot;
-use sakia_wal::relay::{LeaderSession, RelayConnection};
 use tracing::debug;
 
 use crate::api::metrics::RequestMetrics;
-use crate::quota::ConnectionThrottle;
 use authorization::{decode, serve, try_serve};
-use client_zone::ConnectionZone;
 use errors::ErrorCodes;
-use metering::ConnectionMeter;
 use relay::serve_at_leaders;
 
+pub use client_connection::{ClientConnection, MovedConnection};
 pub use context::ApiContext;
 
 /// The APIs of the client listener with their minimum and maximum versions. Source: kafka-apis (docs/SOURCES.md).
@@ -182,29 +181,35 @@ pub struct BrokerApi {
     /// The number of responses on this shard that are queued behind earlier responses.
     queued_responses: Gauge,
     traffic: SocketTraffic,
+    placement: ConnectionPlacement,
+    /// Receive the connections that move, by shard.
+    shards: Arc<[Sender<Box<MovedConnection>>]>,
 }
 
 impl BrokerApi {
-    pub fn new(context: Rc<ApiContext>, resources: Rc<HandlerResources>) -> Rc<Self> {
+    pub fn new(
+        context: Rc<ApiContext>,
+        resources: Rc<HandlerResources>,
+        placement: ConnectionPlacement,
+        shards: Arc<[Sender<Box<MovedConnection>>]>,
+    ) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
         let request_metrics = names.map(|name| context.metrics.requests.for_request(name)).collect();
         let fetch_metrics = ["FetchConsumer", "FetchFollower"].map(|name| context.metrics.requests.for_request(name));
         let shard = context.replicas.id.index().to_string();
         let queued_responses = context.metrics.response_queue_size.with(&[&shard]);
         let traffic = context.metrics.sockets.traffic(&shard);
-        Rc::new(Self { context, resources, request_metrics, fetch_metrics, queued_responses, traffic })
+        Rc::new(Self {
+            context,
+            resources,
+            request_metrics,
+            fetch_metrics,
+            queued_responses,
+            traffic,
+            placement,
+            shards,
+        })
     }
-}
-
-/// What the handlers keep between the requests of one connection.
-#[derive(Default)]
-pub struct ClientConnection {
-    replica_session: Rc<ReplicaSessionSlot>,
-    throttle: Rc<ConnectionThrottle>,
-    meter: Rc<ConnectionMeter>,
-    zone: ConnectionZone,
-    relay: Rc<RelayConnection>,
-    leader_session: LeaderSession,
 }
 
 type ConnectionState = Rc<ClientConnection>;
@@ -231,6 +236,19 @@ impl RequestHandler for BrokerApi {
 
     fn in_flight_limit(&self, state: &ConnectionState) -> usize {
         if state.relay.has_relayed() { relay::REQUESTS_IN_FLIGHT_MAX } else { REQUESTS_IN_FLIGHT_MAX }
+    }
+
+    fn placement(&self) -> Option<&ConnectionPlacement> {
+        (self.shards.len() > 1).then_some(&self.placement)
+    }
+
+    fn is_movable(&self, state: &ConnectionState) -> bool {
+        state.is_movable()
+    }
+
+    async fn move_connection(&self, shard: usize, connection: DetachedConnection, state: ConnectionState) {
+        // A mailbox is closed only when the broker is stopping, and the connection is then closed too.
+        let _ = self.shards[shard].send(Box::new(state.detach(&self.context, connection))).await;
     }
 
     fn api_versions(&self, request: &Request) -> Response {

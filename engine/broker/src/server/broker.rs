@@ -8,6 +8,7 @@ use sakia_coordinator::StateBudget;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Signal, TaskPriority, mailbox, spawn, timeout};
 use sakia_log::ProducerBudget;
+use sakia_network::connection::ConnectionPlacement;
 use sakia_network::connection_quotas::ConnectionQuotas;
 use sakia_network::handler_memory::HandlerMemory;
 use sakia_network::node_security::NodeSecurity;
@@ -20,6 +21,7 @@ use sakia_replica::cluster::{ClusterParams, pause_and_drain};
 use sakia_replica::placement::ShardId;
 use sakia_replica::shard::ReplicationQuotas;
 use sakia_replica::shard::bucket_state::BucketState;
+use sakia_replica::shard::fetcher_updates::FollowedLeaders;
 use sakia_security::quota::QuotaManager;
 use sakia_tiered::{TieredStorageResources, TieredStoreFactory};
 use sakia_wal::backup::BackupStoreFactory;
@@ -135,6 +137,8 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
         registry.limits().gauge("memory.budget.bytes (producer state)"),
     );
     let replication_quotas = ReplicationQuotas::default();
+    let followed_leaders = FollowedLeaders::default();
+    let connection_placements = ConnectionPlacement::for_shards(config.shards);
     let shards = inboxes.shards.into_iter().enumerate().map(|(number, inbox)| ShardStart {
         id: ShardId::new(number),
         config: config.clone(),
@@ -149,7 +153,9 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
         failure: failure.clone(),
         bucket: bucket_state.clone(),
         replication_quotas: replication_quotas.clone(),
+        followed_leaders: followed_leaders.clone(),
         next_connection_id: next_connection_id.clone(),
+        connection_placement: connection_placements[number].clone(),
         connection_quotas: connection_quotas.clone(),
         request_memory: request_memory.for_shard(),
         handler_memory: handler_memory.clone(),

@@ -16,6 +16,8 @@ use sakia_replica::shard::fetcher_updates::FetcherUpdate;
 use sakia_wal::backup::{BackupRequest, ChangedOffsetsRequest};
 use sakia_wal::messages::{CombinerMessage, RemoteWalMessage};
 
+use crate::api::MovedConnection;
+
 /// Capacity of the control thread's mailbox. Senders wait when it is full.
 const CONTROL_MAILBOX_CAPACITY: usize = 1024;
 
@@ -31,6 +33,7 @@ pub(super) enum ShardMessage {
     Cluster(ClusterUpdate),
     RemoteWal(RemoteWalMessage),
     Fetcher(FetcherUpdate),
+    Connection(Box<MovedConnection>),
     Group(CoordinatorRequest<GroupCoordinator>),
     Transaction(CoordinatorRequest<TransactionCoordinator>),
     /// Only shard 0 receives these requests.
@@ -53,6 +56,7 @@ impl ShardMessage {
             Self::Cluster(_) => "the metadata cache",
             Self::RemoteWal(_) => "the remote WAL",
             Self::Fetcher(_) => "the replica fetchers",
+            Self::Connection(_) => "the acceptor",
             Self::Group(_) => "the group coordinator",
             Self::Transaction(_) => "the transaction coordinator",
             Self::Backup(_) | Self::ChangedOffsets(_) => "the backup writer",

@@ -15,7 +15,7 @@ use sakia_io::{
 };
 use sakia_log::ProducerBudget;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
-use sakia_network::connection::{ConnectionLimits, ListenerInfo};
+use sakia_network::connection::{ConnectionLimits, ConnectionPlacement, ListenerInfo};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::handler_memory::{HandlerMemory, HandlerResources};
 use sakia_network::peer::PeerConnector;
@@ -32,6 +32,7 @@ use sakia_replica::replica_manager::messages::ShardCheckpoint;
 use sakia_replica::replica_manager::{ReplicaManager, ReplicaManagerOptions};
 use sakia_replica::shard::ReplicationQuotas;
 use sakia_replica::shard::bucket_state::BucketState;
+use sakia_replica::shard::fetcher_updates::{FetcherMailboxes, FollowedLeaders};
 use sakia_replica::shard::log_dir::LogDirs;
 use sakia_replica::shard::upload_queue::UploadQueue;
 use sakia_tiered::{TieredStorage, TieredStorageResources};
@@ -77,8 +78,11 @@ pub(super) struct ShardStart {
     pub bucket: BucketState,
     /// The usage of the broker's replication throttles.
     pub replication_quotas: ReplicationQuotas,
+    /// What the replica fetchers of all shards share.
+    pub followed_leaders: FollowedLeaders,
     /// The next connection ID of the broker. IDs increase, so a follower's newer connection has the higher one.
     pub next_connection_id: Arc<AtomicU64>,
+    pub connection_placement: ConnectionPlacement,
     /// The usage of the client quotas and the connection quotas on all shards.
     pub connection_quotas: ConnectionQuotas,
     /// The memory budget for the requests of all shards.
@@ -111,6 +115,7 @@ struct Shard {
     offsets_tracker: Option<Rc<OffsetsTracker>>,
     _restored_leaders: Rc<RestoredLeaders>,
     api: Rc<ApiContext>,
+    acceptor: Rc<Acceptor<BrokerApi>>,
     metrics: Arc<BrokerMetrics>,
     /// This shard's own mailbox, for reporting its size.
     mailbox: Sender<ShardMessage>,
@@ -153,6 +158,7 @@ impl Shard {
             replicas.clone(),
             mailboxes.to_combiner(CombinerMessage::Download),
             start.metrics.fetcher_sent_bytes.clone(),
+            start.followed_leaders.clone(),
         ));
         replicas.add_listener(&fetchers);
         let groups = Rc::new(GroupRuntime::new(
@@ -195,6 +201,14 @@ impl Shard {
             tiered.as_deref(),
             relay,
         ));
+        let handler_resources = Rc::new(HandlerResources::new(start.handler_memory.clone()));
+        let handler = BrokerApi::new(
+            api.clone(),
+            handler_resources.clone(),
+            start.connection_placement.clone(),
+            mailboxes.to_shards(ShardMessage::Connection),
+        );
+        let acceptor = Acceptor::new(handler, acceptor_config(start, replicas.clone()));
 
         Self {
             replicas,
@@ -207,17 +221,19 @@ impl Shard {
             offsets_tracker,
             _restored_leaders: restored_leaders,
             api,
+            acceptor,
             metrics: start.metrics.clone(),
             mailbox: mailboxes.shards[start.id.index()].clone(),
             mailbox_peak: Cell::new(0),
             request_memory: start.request_memory.clone(),
-            handler_resources: Rc::new(HandlerResources::new(start.handler_memory.clone())),
+            handler_resources,
         }
     }
 
     /// Spawns the tasks that run for as long as the shard does.
-    fn spawn_tasks(self: &Rc<Self>, mailboxes: &Mailboxes) {
-        self.replicas.start(mailboxes.to_shards(ShardMessage::Fetcher));
+    fn spawn_tasks(self: &Rc<Self>, mailboxes: &Mailboxes, leaders: FollowedLeaders) {
+        let senders = mailboxes.to_shards(ShardMessage::Fetcher);
+        self.replicas.start(FetcherMailboxes { own_shard: self.replicas.id, senders, leaders });
         if let Some(combiner) = &mailboxes.combiner {
             upload_queue::start(&self.remote_wal, combiner.clone());
         }
@@ -339,6 +355,10 @@ impl Shard {
             ShardMessage::Cluster(update) => self.replicas.apply_cluster_update(update),
             ShardMessage::RemoteWal(message) => self.remote_wal.handle(message),
             ShardMessage::Fetcher(update) => self.fetchers.handle(update),
+            ShardMessage::Connection(moved) => {
+                let (connection, state) = moved.attach(&self.api);
+                self.acceptor.attach(connection, state);
+            }
             ShardMessage::Group(request) => self.groups.handle(request),
             ShardMessage::Transaction(request) => self.transactions.handle(request),
             ShardMessage::Backup(request) => {
@@ -359,24 +379,10 @@ pub(super) async fn run(start: ShardStart) {
     let shard = Rc::new(Shard::new(&start));
     let reconciling =
         spawn(TaskPriority::Foreground, shard.replicas.clone().run_reconcile_loop(start.applied_metadata_index));
-    shard.spawn_tasks(&start.mailboxes);
-    let config = &start.config;
-    let acceptor_config = AcceptorConfig {
-        limits: ConnectionLimits {
-            max_request_bytes: config.max_request_bytes,
-            idle_timeout: config.connection_idle_timeout,
-            authentication_timeout: config.authentication_timeout,
-        },
-        request_memory: start.request_memory,
-        connection_policy: connection_policy(shard.replicas.clone()),
-        connection_quotas: start.connection_quotas,
-        next_connection_id: start.next_connection_id,
-        metrics: Some(start.metrics.api.sockets.connections(&start.id.index().to_string())),
-    };
-    let acceptor = Acceptor::new(BrokerApi::new(shard.api.clone(), shard.handler_resources.clone()), acceptor_config);
+    shard.spawn_tasks(&start.mailboxes, start.followed_leaders);
     for (address, info) in start.listen {
         match Listener::bind(address) {
-            Ok(listener) => spawn(TaskPriority::Foreground, acceptor.clone().run(listener, info)).detach(),
+            Ok(listener) => spawn(TaskPriority::Foreground, shard.acceptor.clone().run(listener, info)).detach(),
             Err(error) => {
                 error!(listener = info.name, %address, %error, "failed to bind listener");
                 start.failure.raise();
@@ -401,6 +407,22 @@ pub(super) async fn run(start: ShardStart) {
         shard.replicas.close(reconciling, &progress).await;
         let log_dirs = 0..start.log_dirs.all().len();
         let _ = reply.send(log_dirs.map(|log_dir| shard.replicas.checkpoint_state(log_dir)).collect());
+    }
+}
+
+fn acceptor_config(start: &ShardStart, replicas: Rc<ReplicaManager>) -> AcceptorConfig {
+    let config = &start.config;
+    AcceptorConfig {
+        limits: ConnectionLimits {
+            max_request_bytes: config.max_request_bytes,
+            idle_timeout: config.connection_idle_timeout,
+            authentication_timeout: config.authentication_timeout,
+        },
+        request_memory: start.request_memory.clone(),
+        connection_policy: connection_policy(replicas),
+        connection_quotas: start.connection_quotas.clone(),
+        next_connection_id: start.next_connection_id.clone(),
+        metrics: Some(start.metrics.api.sockets.connections(&start.id.index().to_string())),
     }
 }
 

@@ -31,6 +31,7 @@ use sakia_metadata::image::{
 };
 use sakia_metadata::{Event, Image};
 use sakia_metrics::{Description, Registry};
+use sakia_network::connection::ConnectionPlacement;
 use sakia_network::connection_quotas::ConnectionQuotas;
 use sakia_network::handler_memory::HandlerMemory;
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
@@ -74,7 +75,7 @@ use sakia_replica::replica_manager::messages::{
     ShardCheckpoint,
 };
 use sakia_replica::shard::bucket_state::BucketState;
-use sakia_replica::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
+use sakia_replica::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, FollowedLeaders, PartitionFetchState};
 use sakia_replica::shard::log_dir::{LogDirContents, LogDirState, LogDirs};
 use sakia_replication::IsrProposal;
 use sakia_replication::limits::InFlightLimit;
@@ -88,7 +89,7 @@ use crate::server::shard::{ShardStart, run};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCAL_BROKER: BrokerId = BrokerId::new(1);
-/// The other broker. Its replica fetcher runs on shard 0 of the two shards.
+/// The other broker. Its shared fetcher runs on shard 0 of the two shards, because it is the first leader.
 const OTHER_BROKER: BrokerId = BrokerId::new(2);
 const TOPIC: &str = "orders";
 const PORT: u16 = 9092;
@@ -158,6 +159,8 @@ impl Harness {
         let registry = Registry::new();
         let metrics = Arc::new(BrokerMetrics::new(&registry));
         let applied: Vec<_> = (0..real_shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
+        let followed_leaders = FollowedLeaders::default();
+        let connection_placements = ConnectionPlacement::for_shards(inboxes.len());
         let stub_count = inboxes.len() - real_shards;
         for (number, inbox) in inboxes.split_off(stub_count).into_iter().enumerate() {
             let start = ShardStart {
@@ -177,7 +180,9 @@ impl Harness {
                 failure: failure.clone(),
                 bucket: BucketState::default(),
                 replication_quotas: Default::default(),
+                followed_leaders: followed_leaders.clone(),
                 next_connection_id: Arc::new(AtomicU64::new(1)),
+                connection_placement: connection_placements[stub_count + number].clone(),
                 connection_quotas: ConnectionQuotas::new(Arc::new(QuotaManager::new(
                     Default::default(),
                     metrics.api.quotas.clone(),
@@ -442,7 +447,9 @@ impl TestBroker {
 async fn next_fetch_state(fetchers: &mut Receiver<ShardMessage>) -> PartitionFetchState {
     loop {
         let message = fetchers.recv().await.expect("the shard stopped");
-        if let ShardMessage::Fetcher(FetcherUpdate { message: FetcherMessage::Follow(fetch_state), .. }) = message {
+        if let ShardMessage::Fetcher(FetcherUpdate::Group { message: FetcherMessage::Follow(fetch_state), .. }) =
+            message
+        {
             return fetch_state;
         }
     }
@@ -800,6 +807,10 @@ async fn serve_one_record_at_a_time(stream: Stream, key: TopicIdPartition, elaps
     let mut end = 0;
     let mut sent_at: Option<Instant> = None;
     while let Some(request) = ReceivedRequest::next(&stream, &mut buffer).await {
+        if request.api_key != ApiKey::Fetch {
+            // A local fetcher that gets no response leaves the partition to the shared one.
+            continue;
+        }
         let fetch: FetchRequest = decode_exact(&request.body, request.api_version).unwrap();
         let reported = WalRequest::decode(&fetch.sakia_wal.unwrap()).unwrap();
         if fetch.topics.is_empty() && reported.changes.is_empty() {

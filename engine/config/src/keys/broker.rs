@@ -810,9 +810,10 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         int(1, I32),
         "1",
         Effect::Set(|c, v| c.replica.fetchers = u8::try_from(v.usize()).unwrap_or(u8::MAX).min(FETCHERS_MAX)),
-        "The number of connections over which a follower fetches from each leader. Increase it if one connection \
-         limits direct replication, as it does at 625 MB/s on EC2. A follower uses only one while most records arrive \
-         through the remote WAL. A value above 16 acts as 16.",
+        "The number of connections over which a follower replicates directly from each leader. Each shard that \
+         receives records has at least one of its own. Increase it beyond `shards` if one connection limits a shard, \
+         as it does at 625 MB/s on EC2. Partitions that are idle or use the remote WAL share a single connection. A \
+         value above 16 acts as 16.",
     )
     .cluster_wide(),
     key(

@@ -46,6 +46,8 @@ pub(super) unsafe trait Backend: Sized {
     fn wait(&mut self, timeout: Timeout);
     /// Moves the finished jobs to `finished`.
     fn drain_finished(&mut self, finished: &mut Vec<FinishedJob>);
+    /// Stops watching a socket that has no jobs and stays open, because another shard takes it over.
+    fn forget_socket(&mut self, _fd: RawFd) {}
     /// Wakes another shard, no later than during the next `wait`.
     fn wake_shard(&mut self, other: &Arc<dyn Unpark>) {
         other.wake();

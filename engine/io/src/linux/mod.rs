@@ -34,7 +34,8 @@ use bytes::{BufMut, Bytes};
 use usize_cast::{FromUsize, IntoUsize};
 
 use crate::driver::{
-    Completion, Driver, FilePool, FsResponse, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait, cancelled,
+    Completion, DetachedSocket, Driver, FilePool, FsResponse, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait,
+    cancelled,
 };
 use crate::instant::Instant;
 use crate::memory::{Arena, BLOCK};
@@ -394,6 +395,20 @@ impl<B: Backend> Driver for LinuxDriver<B> {
     fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize {
         // The next receive reports the error of a broken socket.
         socket::buffer_in_kernel(&self.opened(stream).fd, bytes).unwrap_or(0)
+    }
+
+    fn detach_stream(&mut self, number: u64) -> DetachedSocket {
+        let open = self.open[number.into_usize()].take().expect("handle used after close");
+        self.backend.forget_socket(open.fd.as_raw_fd());
+        Box::new(open.fd)
+    }
+
+    fn attach_stream(&mut self, socket: DetachedSocket) -> Option<u64> {
+        let fd = socket.downcast::<OwnedFd>().expect("every shard of a real process has this driver");
+        // Only some shards may have fallen back to epoll, which needs non-blocking sockets.
+        let socket = std::net::TcpStream::from(*fd);
+        socket.set_nonblocking(B::SOCKET_FLAGS & libc::SOCK_NONBLOCK != 0).expect("an open socket has a blocking mode");
+        Some(self.register_fd(socket.into(), FdKind::Socket))
     }
 
     fn resolver(&self) -> Resolver {

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::driver::{Completion, Driver, Handle, Op, OpId, Outcome, Unpark, Wait};
+use crate::driver::{Completion, DetachedSocket, Driver, Handle, Op, OpId, Outcome, Unpark, Wait};
 use crate::instant::Instant;
 use crate::resolver::Resolver;
 use crate::sim::network::Waiter;
@@ -19,6 +19,12 @@ use crate::sim::state::State;
 pub(crate) struct SimDriver {
     pub(crate) state: Rc<RefCell<State>>,
     pub(crate) shard: usize,
+}
+
+/// A detached stream stays among the resources of its previous shard, which closes it if no other shard attaches it.
+struct StreamInTransit {
+    shard: usize,
+    number: u64,
 }
 
 impl Driver for SimDriver {
@@ -52,6 +58,15 @@ impl Driver for SimDriver {
 
     fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize {
         self.state.borrow_mut().buffer_in_kernel(self.shard, stream, bytes)
+    }
+
+    fn detach_stream(&mut self, number: u64) -> DetachedSocket {
+        Box::new(StreamInTransit { shard: self.shard, number })
+    }
+
+    fn attach_stream(&mut self, socket: DetachedSocket) -> Option<u64> {
+        let stream = socket.downcast::<StreamInTransit>().expect("all shards of a simulation have this driver");
+        self.state.borrow_mut().move_resource(stream.shard, stream.number, self.shard)
     }
 
     fn resolver(&self) -> Resolver {

@@ -302,11 +302,23 @@ impl State {
         &mut self.machines[machine_id.0].disk
     }
 
-    fn close(&mut self, shard: usize, number: u64) {
+    /// Passes a resource to another shard, and returns its number there. Returns `None` if either shard has stopped.
+    pub(crate) fn move_resource(&mut self, from: usize, number: u64, to: usize) -> Option<u64> {
+        if !self.shards[from].alive || !self.shards[to].alive {
+            return None;
+        }
+        let resource = self.take_resource(from, number);
+        Some(self.add_resource(to, resource))
+    }
+
+    fn take_resource(&mut self, shard: usize, number: u64) -> Resource {
         let number = number.into_usize();
-        let resource = self.shards[shard].resources[number].take().expect("handle closed twice");
         self.shards[shard].free_numbers.push(number);
-        match resource {
+        self.shards[shard].resources[number].take().expect("handle closed twice")
+    }
+
+    fn close(&mut self, shard: usize, number: u64) {
+        match self.take_resource(shard, number) {
             Resource::File { node, .. } => self.disk(shard).close(node),
             Resource::Lock(node) => {
                 self.disk(shard).unlock(node);

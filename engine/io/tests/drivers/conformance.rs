@@ -74,6 +74,7 @@ mod on_streams {
         connect_resolves_host_name
         two_listeners_share_an_address
         half_closed_stream_still_receives
+        stream_moves_to_another_shard_and_back
         vectored_send_preserves_order
         dropping_last_clone_closes_stream
         connect_fails_without_listener

@@ -5,7 +5,6 @@
 //!               → SaslHandshake v0 → length-prefixed SASL messages without a Kafka header …
 //! ```
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +25,7 @@ const SESSION_LIFETIME_MAX: Duration = Duration::from_hours(24 * 365 * 10);
 /// Who has authenticated, and how. A re-authentication can change neither.
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
-    pub(super) principal: Rc<Principal>,
+    pub(super) principal: Principal,
     pub(super) mechanism: Mechanism,
 }
 
@@ -194,7 +193,7 @@ impl Negotiation {
         let Some(authenticated) = step.authenticated else {
             return framing.wrap(&step.message, None).map(Step::Continue);
         };
-        if let Some(previous) = previous.filter(|previous| *previous.principal != authenticated.principal) {
+        if let Some(previous) = previous.filter(|previous| previous.principal != authenticated.principal) {
             let from = previous.principal.name();
             let to = authenticated.principal.name();
             return Err(framing.reject(
@@ -205,7 +204,7 @@ impl Negotiation {
         let lifetime = session_lifetime(&authenticated, mechanism, context);
         Ok(Step::Authenticated(Success {
             response: framing.wrap(&step.message, lifetime)?,
-            identity: Identity { principal: Rc::new(authenticated.principal), mechanism },
+            identity: Identity { principal: authenticated.principal, mechanism },
             lifetime,
             supports_reauthentication: matches!(&framing, Framing::Request(request) if request.version > 0),
         }))

@@ -110,7 +110,7 @@ pub(crate) async fn authenticate(
     if !success.supports_reauthentication {
         listener.metrics.successes_without_reauthentication.increment();
     }
-    connection.principal = success.identity.principal.clone();
+    connection.principal = success.identity.principal.clone().into();
     connection.session = success.lifetime.map(|lifetime| Session {
         listener: listener.clone(),
         identity: success.identity,

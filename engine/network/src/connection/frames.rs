@@ -60,7 +60,7 @@ const ARRIVED_FRAME_BYTES_MAX: usize = 16 << 20;
 
 /// A receive buffer together with its share of the budget.
 #[derive(Default)]
-struct ReceiveBuffer {
+pub(super) struct ReceiveBuffer {
     /// The bytes that have been received and are not part of a returned frame.
     bytes: BytesMut,
     /// The size of the allocation, of which `bytes` is the end.
@@ -174,12 +174,17 @@ impl<'a> FrameReader<'a> {
         Self {
             connection,
             memory,
-            buffer: ReceiveBuffer::default(),
+            buffer: connection.unparsed.take(),
             class: RequestClass::Other,
             last_read_bytes: 0,
             last_read_at: now,
             progress: Progress::new(now),
         }
+    }
+
+    /// Leaves the received bytes to the connection's next reader.
+    pub(super) fn suspend(self) {
+        self.connection.unparsed.set(self.buffer);
     }
 
     /// Returns the size of the next frame, including its length prefix.

@@ -143,7 +143,7 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
         for (InFlightRequest { label, position, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
             self.memory.complete(position);
             let remote_time = stats.remote_time.get();
-            self.handler.on_request_completed(&CompletedRequest {
+            let completed = CompletedRequest {
                 api_key: label.api_key,
                 is_from_follower: stats.is_from_follower.get(),
                 total_time: sent_at - arrived_at,
@@ -153,7 +153,9 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
                 errors: stats.errors.take(),
                 received_bytes: u64::from_usize(bytes),
                 sent_bytes: u64::from_usize(length),
-            });
+            };
+            self.handler.on_request_completed(&completed);
+            self.connection.load.borrow_mut().record(&completed, sent_at);
             self.connection.recycle_stats(stats);
         }
         self.free_since = sent_at;

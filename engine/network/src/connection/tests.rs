@@ -85,7 +85,8 @@ async fn serve_one(handler: impl RequestHandler, idle_timeout: Duration) {
     let (stream, _) = listener.accept().await.unwrap();
     let limits = ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout, authentication_timeout: SECOND };
     serve(
-        Connection::new(Transport::plain(stream), Principal::anonymous(), Rc::default(), 1, limits),
+        &Connection::new(Transport::plain(stream), Principal::anonymous(), Rc::default(), 1, limits),
+        &Default::default(),
         &Rc::new(handler),
         &RequestMemory::new(1 << 30),
         &Rc::default(),

@@ -79,8 +79,9 @@ fn listen(handler: Rc<ScriptHandler>) -> Task<()> {
             let connection =
                 Connection::new(Transport::plain(stream), Principal::anonymous(), Rc::default(), 1, limits);
             let handler = handler.clone();
-            let serving =
-                async move { serve(connection, &handler, &RequestMemory::new(1 << 30), &Rc::default()).await };
+            let serving = async move {
+                serve(&connection, &Default::default(), &handler, &RequestMemory::new(1 << 30), &Rc::default()).await
+            };
             spawn(TaskPriority::Foreground, serving).detach();
         }
     })

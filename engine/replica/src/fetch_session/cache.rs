@@ -2,7 +2,7 @@
 //!
 //! A session outlives its connection, but only its own shard knows it. A client that reconnects to another shard gets
 //! `FETCH_SESSION_ID_NOT_FOUND` and starts a new session, as it does after an eviction. A client that gets no session
-//! keeps sending full requests.
+//! keeps sending full requests. A connection that moves to another shard takes its session along.
 //!
 //! A session belongs to the principal that created it. Another principal can neither use nor close it, and evicts it
 //! only once it is stale.
@@ -19,6 +19,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::FetchView;
 use sakia_security::Principal;
 
+use super::consumer::SessionContents;
 use super::{ConsumerSession, FetchSessionMetrics};
 use crate::metrics::to_gauge_value;
 use crate::placement::ShardId;
@@ -60,6 +61,16 @@ struct Slot {
     partitions: usize,
     created_at: Instant,
     last_used: Instant,
+}
+
+/// A cached session whose connection is moving to another shard.
+pub struct DetachedConsumerSession {
+    id: i32,
+    contents: SessionContents,
+    owner: Principal,
+    epoch: i32,
+    uses_topic_ids: bool,
+    created_at: Instant,
 }
 
 /// The cached fetch sessions of one shard.
@@ -201,6 +212,33 @@ impl FetchSessionCache {
             }
             FetchKind::Sessionless => NO_SESSION_ID,
         }
+    }
+
+    /// Removes the session with this id, if it belongs to `principal` and no fetch is using it.
+    pub fn detach(&mut self, id: i32, principal: &Principal) -> Option<DetachedConsumerSession> {
+        let session = self.slots.get_mut(&id).filter(|slot| *slot.owner == *principal)?.session.take()?;
+        let Slot { epoch, uses_topic_ids, created_at, .. } = self.remove(id)?;
+        let owner = principal.clone();
+        Some(DetachedConsumerSession { id, contents: session.into(), owner, epoch, uses_topic_ids, created_at })
+    }
+
+    /// Caches a session of another shard, and returns its id. If it does not fit, it is evicted, and the result is
+    /// [`NO_SESSION_ID`].
+    pub fn attach(&mut self, detached: DetachedConsumerSession, now: Instant) -> i32 {
+        let DetachedConsumerSession { id, contents, owner, epoch, uses_topic_ids, created_at } = detached;
+        let mut session = ConsumerSession::from(contents);
+        let partitions = session.len();
+        let owner = Rc::new(owner);
+        let fits = !self.slots.contains_key(&id)
+            && self.reserve_memory(&mut session, now)
+            && self.reserve_slot(partitions, &owner, now);
+        if !fits {
+            self.evictions.increment();
+            return NO_SESSION_ID;
+        }
+        let session = Some(session);
+        self.insert(id, Slot { session, owner, epoch, uses_topic_ids, partitions, created_at, last_used: now });
+        id
     }
 
     /// Returns a random id, so that a client's id from before a restart is unlikely to match a session.

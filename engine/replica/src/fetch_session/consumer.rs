@@ -50,6 +50,33 @@ pub struct ConsumerSession {
     pub(super) memory: Option<Permit>,
 }
 
+/// What another shard needs in order to continue a [`ConsumerSession`] between two fetches.
+pub(super) struct SessionContents {
+    partitions: BTreeMap<usize, CachedPartition>,
+    indexes: BTreeMap<(SessionTopic, i32), usize>,
+    next_position: usize,
+    is_incremental: bool,
+    name_bytes: usize,
+}
+
+impl From<ConsumerSession> for SessionContents {
+    fn from(session: ConsumerSession) -> Self {
+        assert!(session.results.is_empty(), "a session moves only between two fetches");
+        let ConsumerSession { partitions, indexes, next_position, is_incremental, name_bytes, .. } = session;
+        Self { partitions, indexes, next_position, is_incremental, name_bytes }
+    }
+}
+
+impl From<SessionContents> for ConsumerSession {
+    /// The next fetch reads every partition, and its response lists those that have changed.
+    fn from(contents: SessionContents) -> Self {
+        let SessionContents { partitions, indexes, next_position, is_incremental, name_bytes } = contents;
+        let session = Self { partitions, indexes, next_position, is_incremental, name_bytes, ..Self::default() };
+        session.waiter.mark(session.partitions.keys().copied());
+        session
+    }
+}
+
 struct CachedPartition {
     topic: SessionTopic,
     params: FetchPartition,

@@ -23,13 +23,13 @@ mod replica_registry;
 #[cfg(test)]
 mod tests;
 
-pub use cache::{FetchKind, FetchSessionCache, NO_SESSION_ID, is_full_fetch};
+pub use cache::{DetachedConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, is_full_fetch};
 pub use consumer::ConsumerSession;
 pub use metrics::FetchSessionMetrics;
 pub use replica::ReplicaSession;
-pub use replica_registry::{ReplicaSessionRegistry, ReplicaSessionSlot, TooManyPartitions};
+pub use replica_registry::{DetachedReplicaSession, ReplicaSessionRegistry, ReplicaSessionSlot, TooManyPartitions};
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use sakia_protocol::ids::TopicId;
 use sakia_protocol::topic_ref::TopicRef;
@@ -39,7 +39,7 @@ use crate::partition::messages::FetchPartitionData;
 /// A topic as the requests of a session refer to it. The topic may not exist.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum SessionTopic {
-    Name(Rc<str>),
+    Name(Arc<str>),
     Id(TopicId),
 }
 

@@ -22,11 +22,21 @@ const SESSIONS_PER_FETCHER_MAX: usize = 2;
 /// newer than the leader's.
 const UNKNOWN_PARTITIONS_MAX: usize = 25_000;
 
+/// The broker and the index of a follower's fetcher. The broker is `None` if its epoch is not registered.
+type FetcherKey = (Option<BrokerId>, u8);
+
+/// A follower's session whose connection is moving to another shard.
+pub struct DetachedReplicaSession {
+    fetcher: FetcherKey,
+    session: ReplicaSession,
+}
+
 /// Holds the fetch session of the follower at the other end of a connection. It stays empty on a client's connection.
 #[derive(Default)]
 pub struct ReplicaSessionSlot {
     /// The fetch handler takes the session out while it serves a request and puts it back afterwards.
     pub session: RefCell<ReplicaSession>,
+    fetcher: Cell<Option<FetcherKey>>,
     is_evicted: Cell<bool>,
     evicted: Notify,
 }
@@ -44,6 +54,11 @@ impl ReplicaSessionSlot {
         }
     }
 
+    /// Takes the session out, if the connection has one.
+    pub fn detach(&self) -> Option<DetachedReplicaSession> {
+        Some(DetachedReplicaSession { fetcher: self.fetcher.take()?, session: self.session.take() })
+    }
+
     fn evict(&self) {
         self.session.take();
         self.is_evicted.set(true);
@@ -54,8 +69,8 @@ impl ReplicaSessionSlot {
 /// The connections of one shard that have a replica fetch session.
 #[derive(Default)]
 pub struct ReplicaSessionRegistry {
-    /// The sessions by broker and fetcher, oldest first. The broker is `None` if its epoch is not registered.
-    by_fetcher: BTreeMap<(Option<BrokerId>, u8), VecDeque<Weak<ReplicaSessionSlot>>>,
+    /// The sessions of each fetcher, oldest first.
+    by_fetcher: BTreeMap<FetcherKey, VecDeque<Weak<ReplicaSessionSlot>>>,
 }
 
 /// A fetch lists far more partitions than the cluster has.
@@ -86,19 +101,30 @@ impl ReplicaSessionRegistry {
                 return Err(TooManyPartitions { listed: partitions, known });
             }
         }
+        let is_registered = replica.epoch.is_some_and(|epoch| image.broker_at(replica.id, epoch).is_some());
+        self.register(slot, (is_registered.then_some(replica.id), fetcher));
+        Ok(())
+    }
+
+    /// Continues a session that another shard has admitted.
+    pub fn attach(&mut self, slot: &Rc<ReplicaSessionSlot>, detached: DetachedReplicaSession) {
+        slot.session.replace(detached.session);
+        self.register(slot, detached.fetcher);
+    }
+
+    fn register(&mut self, slot: &Rc<ReplicaSessionSlot>, fetcher: FetcherKey) {
+        slot.fetcher.set(Some(fetcher));
         let slot = Rc::downgrade(slot);
         self.by_fetcher.retain(|_, slots| {
             slots.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&slot));
             !slots.is_empty()
         });
-        let is_registered = replica.epoch.is_some_and(|epoch| image.broker_at(replica.id, epoch).is_some());
-        let slots = self.by_fetcher.entry((is_registered.then_some(replica.id), fetcher)).or_default();
+        let slots = self.by_fetcher.entry(fetcher).or_default();
         if slots.len() == SESSIONS_PER_FETCHER_MAX
             && let Some(oldest) = slots.pop_front().as_ref().and_then(Weak::upgrade)
         {
             oldest.evict();
         }
         slots.push_back(slot);
-        Ok(())
     }
 }

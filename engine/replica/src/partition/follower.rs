@@ -186,8 +186,12 @@ impl Follower {
 
     /// Tells the replica fetcher to end the fetches of `generation`.
     pub(super) fn unfollow(&self, replica: &LocalReplica, generation: u64) {
-        let unfollow = FetcherMessage::Unfollow { key: replica.key, generation };
-        replica.context.fetcher_updates.push(self.state.leader(), unfollow);
+        let pending = replica.pending_unfollows.clone();
+        self.send_to_fetcher(replica, FetcherMessage::Unfollow { key: replica.key, generation, pending });
+    }
+
+    fn send_to_fetcher(&self, replica: &LocalReplica, message: FetcherMessage) {
+        replica.context.fetcher_updates.push(replica.fetch_set(self.state.leader()), message);
     }
 
     /// Drops everything that was received but not appended, and returns the slices that were not indexed.
@@ -251,6 +255,7 @@ impl Follower {
                     "requesting direct replication from the leader"
                 );
                 replica.context.metrics.fallbacks.with(&["object_unreadable"]).increment();
+                replica.context.fetcher_updates.keep_shared(replica.fetch_set(self.state.leader()));
                 self.state.request_fallback();
                 self.update_fetcher(replica);
                 None
@@ -325,6 +330,7 @@ impl Follower {
         let (first, last) = batches.first().zip(batches.last())?;
         let len = u64::from_usize(records.len());
         replica.metrics.replication_bytes_in.add(len);
+        replica.context.fetcher_updates.on_records(replica.fetch_set(self.state.leader()), records.len());
         self.record_copied(replica, records.len(), Source::Leader);
         if let Some(read_replica) = &mut self.read_replica
             && let Some(truncation) = read_replica.maybe_skip_ahead(&self.state, replica, len, last.next)
@@ -358,7 +364,7 @@ impl Follower {
             %offset,
             "resetting the log, because the leader's records do not continue it"
         );
-        replica.context.fetcher_updates.push(self.state.leader(), FetcherMessage::Resend);
+        self.send_to_fetcher(replica, FetcherMessage::Resend);
         Truncation::FullyAndStartAt(offset)
     }
 
@@ -372,6 +378,7 @@ impl Follower {
         is_fill: bool,
     ) -> Option<Truncation> {
         replica.metrics.wal.bytes_in.add(u64::from_usize(bytes.len()));
+        replica.context.fetcher_updates.keep_shared(replica.fetch_set(self.state.leader()));
         if !is_fill {
             if self.status.is_paced() && header.base > self.state.log_end_offset() {
                 // No read-ahead limit applies to this replica, so its buffered slices must not keep whole downloads in
@@ -438,9 +445,7 @@ impl Follower {
         match self.state.offer(slice) {
             OfferResult::Append(slice) => self.append_in_order(replica, slice, source),
             OfferResult::Buffered | OfferResult::Dropped(_) => {}
-            OfferResult::BufferFull => {
-                replica.context.fetcher_updates.push(self.state.leader(), FetcherMessage::NewSession)
-            }
+            OfferResult::BufferFull => self.send_to_fetcher(replica, FetcherMessage::NewSession),
         }
         None
     }
@@ -530,7 +535,7 @@ impl Follower {
     /// Makes the leader resend everything after the written offset. Within a session, it sends each record only once.
     fn restart_fetch_session(&self, replica: &LocalReplica) {
         self.update_fetcher(replica);
-        replica.context.fetcher_updates.push(self.state.leader(), FetcherMessage::NewSession);
+        self.send_to_fetcher(replica, FetcherMessage::NewSession);
     }
 
     /// Sends the replica fetcher the state to use in its next fetch request.
@@ -548,6 +553,7 @@ impl Follower {
         let fetch_state = PartitionFetchState {
             key: replica.key,
             shard: replica.context.shard_id,
+            class: replica.fetch_set(state.leader()).class,
             generation: state.generation(),
             leader_epoch: state.leader_epoch(),
             fetch_offset,
@@ -559,7 +565,7 @@ impl Follower {
             is_in_isr: self.status.is_in_isr,
         };
         assert!(fetch_offset <= replica.log.written_offset(), "a follower must report only written records (R1)");
-        replica.context.fetcher_updates.push(state.leader(), FetcherMessage::Follow(fetch_state));
+        self.send_to_fetcher(replica, FetcherMessage::Follow(fetch_state));
     }
 }
 

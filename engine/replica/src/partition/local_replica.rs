@@ -5,15 +5,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use sakia_config::TopicConfig;
+use sakia_config::internal_topics::is_internal;
 use sakia_io::prefetch::Prefetch;
 use sakia_io::{OneshotReceiver, Task, oneshot};
 use sakia_log::log_dir::PartitionDir;
 use sakia_log::{Log, LogError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
-use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_replication::wal_index::LocalLogRange;
 use sakia_replication::{IndexedSlice, IsrProposal};
 use usize_cast::FromUsize;
@@ -26,6 +28,7 @@ use super::remote_reader::RemoteLog;
 use super::throughput::ThroughputMeter;
 use super::{FetchWaiter, clock, disk_space};
 use crate::shard::ShardContext;
+use crate::shard::fetcher_updates::{FetchClass, FetchSet};
 use crate::shard::log_dir::LogDirHandle;
 use crate::shard::maintenance_queue::MaintenanceEntry;
 use crate::shard::metrics::TopicMetrics;
@@ -61,6 +64,9 @@ pub struct LocalReplica {
     pub(crate) work: Cell<u64>,
     /// Shared with every [`CompactionPause`].
     compaction_pauses: Rc<()>,
+    fetch_class: FetchClass,
+    /// Shared with every `Unfollow` message that a fetcher has yet to handle.
+    pub(super) pending_unfollows: Arc<()>,
     pub(super) metrics: Rc<TopicMetrics>,
     pub(crate) throughput: ThroughputMeter,
     pub(super) context: Rc<ShardContext>,
@@ -93,6 +99,7 @@ impl LocalReplica {
     ) -> Self {
         log.set_read_cache(&context.read_cache);
         let high_watermark = checkpointed_high_watermark.max(log.log_start_offset()).min(log.written_offset());
+        let uses_remote_wal = context.uploads.is_enabled() && config.remote_wal_enabled && !is_internal(log.topic());
         Self {
             key,
             topic: log.topic().to_owned(),
@@ -112,6 +119,8 @@ impl LocalReplica {
             eviction_target: Cell::new(Offset::ZERO),
             work: Cell::new(0),
             compaction_pauses: Rc::new(()),
+            fetch_class: if uses_remote_wal { FetchClass::RemoteWal } else { FetchClass::Direct },
+            pending_unfollows: Arc::new(()),
             throughput: ThroughputMeter::default(),
             context,
             hooks,
@@ -128,6 +137,17 @@ impl LocalReplica {
 
     pub(crate) fn is_compaction_paused(&self) -> bool {
         Rc::strong_count(&self.compaction_pauses) > 1
+    }
+
+    /// Returns the set to which this replica belongs while it follows `leader`.
+    pub(crate) fn fetch_set(&self, leader: BrokerId) -> FetchSet {
+        FetchSet { leader, class: self.fetch_class }
+    }
+
+    /// Returns whether a fetcher may still list this replica although it has stopped following. The replica must not
+    /// join another fetcher until then, or the old one could start the session with the higher number (R11).
+    pub(super) fn has_pending_unfollow(&self) -> bool {
+        Arc::strong_count(&self.pending_unfollows) > 1
     }
 
     /// Records that local copies of tiered segments with this total size have been deleted.

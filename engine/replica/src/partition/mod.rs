@@ -514,6 +514,7 @@ impl Partition {
         self.replica.log.prepare_detach()
             && are_uploads_done
             && !self.replica.delayed.borrow().has_ack_waiters()
+            && !self.replica.has_pending_unfollow()
             && self.is_background_idle()
     }
 }

@@ -1,4 +1,4 @@
-//! Assigns partitions and replica fetchers to the shards of a broker. See docs/design/placement.md.
+//! Assigns partitions to the shards of a broker. See docs/design/placement.md.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -17,14 +17,14 @@ mod router;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sakia_protocol::ids::{BrokerId, TopicId, TopicIdPartition};
+use sakia_protocol::ids::{TopicId, TopicIdPartition};
 use usize_cast::IntoUsize;
 
 pub use by_shard::ByShard;
 pub use router::Access;
 pub(crate) use router::Router;
 
-/// The assignment of partitions and fetchers to shards. Clones are cheap snapshots.
+/// The assignment of partitions to shards. Clones are cheap snapshots.
 #[derive(Clone, Debug)]
 pub struct Placement {
     shards: usize,
@@ -71,11 +71,6 @@ impl Placement {
 
     pub(crate) fn remove_topic(&mut self, topic_id: &TopicId) {
         Arc::make_mut(&mut self.owners).remove(topic_id);
-    }
-
-    /// Returns the shard that runs the fetcher for a leader broker.
-    pub fn fetcher(&self, leader: BrokerId) -> ShardId {
-        ShardId::new(usize::try_from(leader.get()).expect("broker ids are not negative") % self.shards)
     }
 }
 

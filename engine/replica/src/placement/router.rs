@@ -60,10 +60,6 @@ impl Router {
         self.placement.borrow().owner(key)
     }
 
-    pub(crate) fn snapshot(&self) -> Placement {
-        self.placement.borrow().clone()
-    }
-
     pub(crate) fn update(&self, placement: Placement) {
         self.placement.replace(placement);
     }

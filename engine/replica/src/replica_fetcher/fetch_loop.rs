@@ -35,15 +35,18 @@ use super::download::{DownloadRequest, LONG_SLICE_BYTES};
 use super::download_budget::SessionShare;
 use super::fetch_session::ReplicaFetchSession;
 use super::partitions::{FetchedPartition, INITIAL_PARTITION_BACKOFF};
-use super::{Fetcher, FetcherContext};
+use super::{Fetcher, FetcherContext, standby};
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
 use crate::placement::ByShard;
 use crate::replica_manager::messages::ReplicaMessage;
-use crate::shard::fetcher_updates::PartitionFetchState;
+use crate::shard::fetcher_updates::{FetcherScope, PartitionFetchState};
 
 /// The upper bound on `replica.fetch.response.max.bytes`. It keeps a response, which both brokers hold in memory, far
 /// below the size of the largest frame.
 const FETCH_BYTES_MAX: usize = 64 << 20;
+
+/// The smallest share of that limit. Smaller responses would be bound by the round trip.
+const LOCAL_FETCH_BYTES_MIN: usize = 1 << 20;
 
 /// This Fetch version has topic ids, replica epochs and the tagged field for the remote WAL.
 const FETCH_VERSION: i16 = 17;
@@ -84,19 +87,20 @@ struct LeaderConnection {
     /// The session of the most recent fetch.
     session: Rc<RefCell<ReplicaFetchSession>>,
     in_flight: VecDeque<InFlightFetch>,
-    download_share: SessionShare,
+    /// A local fetcher has none, because its partitions return to the shared one with their first reference.
+    download_share: Option<SessionShare>,
 }
 
 /// Fetches from the leader for as long as the shard runs.
 pub(super) async fn run(fetcher: Rc<Fetcher>) {
     let mut unreachable_since: Option<Instant> = None;
+    let mut idle_peer = None;
     loop {
         if fetcher.partitions.borrow().is_empty() {
             unreachable_since = None;
-            fetcher.state_changed.wait().await;
-            continue;
+            idle_peer = standby::wait_for_partitions(&fetcher, idle_peer.take()).await;
         }
-        match connect(&fetcher.context, fetcher.leader) {
+        match idle_peer.take().or_else(|| connect(&fetcher.context, fetcher.leader)) {
             Some(peer) => {
                 fetcher.needs_new_session.set(false);
                 let started = now();
@@ -105,6 +109,13 @@ pub(super) async fn run(fetcher: Rc<Fetcher>) {
                 debug!(leader = %fetcher.leader, reason = %ended, "replica fetch session ended");
                 if matches!(ended, SessionEnd::Failed(_)) {
                     notify_leader_unavailable(&fetcher).await;
+                }
+                match ended {
+                    SessionEnd::Idle => idle_peer = Some(peer.clone()),
+                    SessionEnd::Restart => {}
+                    SessionEnd::Unreachable(_) | SessionEnd::Denied | SessionEnd::Failed(_) => {
+                        fetcher.return_partitions()
+                    }
                 }
                 unreachable_since = warn_if_unreachable(&peer, &ended, unreachable_since.unwrap_or(started));
                 // Reconnect immediately, unless new sessions are being requested in quick succession.
@@ -180,7 +191,8 @@ enum SessionError {
 async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd {
     let mut is_established = false;
     let sessions = fetcher.replicas().context().uploads.bucket.fetch_sessions.clone();
-    let download_share = SessionShare::new(sessions, fetcher.replicas().config.memory.wal_download_bytes);
+    let download_bytes = fetcher.replicas().config.memory.wal_download_bytes;
+    let download_share = (fetcher.scope == FetcherScope::Shared).then(|| SessionShare::new(sessions, download_bytes));
     let mut connection = LeaderConnection { peer, session: Rc::default(), in_flight: VecDeque::new(), download_share };
     loop {
         if fetcher.needs_new_session.take() {
@@ -216,12 +228,11 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
                 if response.error_code == ErrorCode::ClusterAuthorizationFailed.code() {
                     return SessionEnd::Denied;
                 }
-                fetcher.has_response.set(true);
-                if !std::mem::replace(&mut is_established, true) {
+                fetcher.followed.on_response();
+                if !std::mem::replace(&mut is_established, true) && fetcher.scope == FetcherScope::Shared {
                     info!(leader = %fetcher.leader, "established replica fetch session");
                 }
                 let record_bytes = record_bytes(&response);
-                fetcher.direct_bytes.update(|bytes| bytes + u64::from_usize(record_bytes));
                 // The journal takes so few records. More wait for the disk, and the transfer of the next response
                 // should overlap with that.
                 let is_written_soon = (1..JOURNAL_BYPASS_BYTES).contains(&record_bytes);
@@ -287,10 +298,13 @@ fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
     let config = &fetcher.replicas().config.replica;
     // The response limit is also the partition limit, because an object is read once however much of it belongs to one
     // partition. The leader limits direct replication by its own `replica.fetch.max.bytes`.
-    let bytes_max = i32::try_from(config.max_response_bytes.min(FETCH_BYTES_MAX)).unwrap_or(i32::MAX);
+    let bytes_max = i32::try_from(response_bytes_max(fetcher)).unwrap_or(i32::MAX);
     let mut topics = Vec::new();
     if !connection.session.borrow().matches(&partitions) {
-        if fetcher.needs_resend.take() {
+        // An added partition may have been in a later session of another fetcher.
+        let may_be_stale =
+            partitions.has_additions() && !fetcher.followed.is_newest_session(fetcher.session_number.get());
+        if fetcher.needs_resend.take() || may_be_stale {
             fetcher.take_session_number();
         }
         let session = ReplicaFetchSession::new(&mut partitions, now());
@@ -304,10 +318,10 @@ fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
     fetcher.fetches_sent.set(fetcher.fetches_sent.get() + 1);
     let position = FetchSequence { session: fetcher.session_number.get(), number: fetcher.fetches_sent.get() };
     let uploads = &fetcher.replicas().context().uploads;
-    let is_bucket_readable = fetcher.bucket.get().is_none_or(|bucket| uploads.bucket.is_usable(bucket, now()));
+    let is_bucket_readable = fetcher.followed.bucket().is_none_or(|bucket| uploads.bucket.is_usable(bucket, now()));
     let wants =
         if uploads.is_enabled() && is_bucket_readable { FetchPreference::References } else { FetchPreference::Bytes };
-    let download_mib = connection.download_share.mib();
+    let download_mib = connection.download_share.as_ref().map_or(0, SessionShare::mib);
     let wal_request = WalRequest { sequence: position, wants, fetcher: fetcher.index, download_mib, changes };
     let request = FetchRequest {
         max_wait_ms: i32::try_from(config.max_fetch_wait.as_millis()).unwrap_or(i32::MAX),
@@ -324,6 +338,18 @@ fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
         spawn(TaskPriority::Foreground, async move { peer.call(&request, FETCH_VERSION, request_timeout).await });
     connection.in_flight.push_back(InFlightFetch { session: connection.session.clone(), response });
     true
+}
+
+/// Returns the size limit of a response. The local fetchers of all shards divide what `num.replica.fetchers` responses
+/// may take, so that the memory for them does not grow with the shards.
+fn response_bytes_max(fetcher: &Fetcher) -> usize {
+    let replicas = fetcher.replicas();
+    let limit = replicas.config.replica.max_response_bytes.min(FETCH_BYTES_MAX);
+    if fetcher.scope == FetcherScope::Shared {
+        return limit;
+    }
+    let share = limit * usize::from(replicas.current_config().replica.fetchers) / replicas.placement.shard_count();
+    share.max(LOCAL_FETCH_BYTES_MIN).min(limit)
 }
 
 /// Delivers the contents of a fetch response to the partitions and the downloader.
@@ -433,10 +459,10 @@ fn back_off(fetcher: &Fetcher, fetch_state: &PartitionFetchState) {
 /// Requests one download per referenced object.
 async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>, wal: WalResponse) {
     let (Some(downloads), Some(newest)) = (&fetcher.context.downloads, wal.objects.last()) else { return };
-    fetcher.bucket.set(Some(newest.object.bucket));
+    fetcher.followed.set_bucket(newest.object.bucket);
+    fetcher.return_partitions();
     let recipients = session.borrow().recipients(&wal);
     let bytes: u64 = wal.objects.iter().map(ReferencedObject::needed_bytes).sum();
-    fetcher.referenced_bytes.update(|referenced| referenced + bytes);
     // The offsets of many short slices are reported in one fetch, and those of long slices as each is written.
     if bytes < LONG_SLICE_BYTES * u64::from_usize(recipients.len()) {
         let mut partitions = fetcher.partitions.borrow_mut();

@@ -155,6 +155,7 @@ mod tests {
 
     use super::*;
     use crate::placement::ShardId;
+    use crate::shard::fetcher_updates::FetchClass;
     use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession as LeaderSession, SessionPartition};
 
     fn entry(number: i32, generation: u64) -> PartitionFetchState {
@@ -164,6 +165,7 @@ mod tests {
         PartitionFetchState {
             key,
             shard: ShardId::new(0),
+            class: FetchClass::Direct,
             generation,
             leader_epoch: LeaderEpoch::new(3),
             fetch_offset: Offset::ZERO,

@@ -1,36 +1,38 @@
-//! Divides the partitions that a broker follows from one leader among `num.replica.fetchers` fetchers.
+//! Divides partitions of one leader among fetchers.
 //!
-//! Several connections help only with direct replication. With references they would cost money, because each fetcher
-//! would download the same objects for its own partitions. A group therefore shrinks to one fetcher while most of its
-//! records arrive through the bucket.
+//! The shared group has one fetcher. A local group has its shard's share of `num.replica.fetchers`, and at least one.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::{Task, TaskPriority, poll_started_at, sleep, spawn};
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
-use sakia_replication::catch_up::DIRECT_PERIODS;
+use sakia_remote::wal::fetch_tags::FETCHERS_MAX;
 
 use super::{Fetcher, FetcherContext, fetch_loop};
-use crate::shard::fetcher_updates::FetcherMessage;
+use crate::shard::fetcher_updates::{FetchClass, FetcherMessage, FetcherScope, FollowedLeader, PartitionFetchState};
 
-/// The interval at which the number of fetchers is reconsidered.
-const RESIZE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a local group checks the config, and whether it is still needed.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The fetchers for one leader.
 pub(super) struct FetcherGroup {
     pub(super) context: Rc<FetcherContext>,
     pub(super) leader: BrokerId,
+    pub(super) followed: Arc<FollowedLeader>,
+    pub(super) scope: FetcherScope,
     /// Each fetcher with the task that runs it. There is at least one until the group is stopped.
     fetchers: RefCell<Vec<(Rc<Fetcher>, Task<()>)>>,
-    /// The length of the intervals with mostly direct replication since the last one with mostly references.
-    direct_time: Cell<Duration>,
 }
 
 impl FetcherGroup {
-    pub(super) fn start(context: Rc<FetcherContext>, leader: BrokerId) -> Rc<Self> {
-        let group = Self { context, leader, fetchers: RefCell::default(), direct_time: Cell::new(Duration::MAX) };
+    pub(super) fn start(context: Rc<FetcherContext>, leader: BrokerId, scope: FetcherScope) -> Rc<Self> {
+        let followed = context.leaders.get(leader, context.replicas.placement.shard_count());
+        if scope != FetcherScope::Shared {
+            followed.on_local_group_started();
+        }
+        let group = Self { context, leader, followed, scope, fetchers: RefCell::default() };
         group.resize();
         Rc::new(group)
     }
@@ -48,10 +50,11 @@ impl FetcherGroup {
                 fetcher.partitions.borrow_mut().follow(fetch_state, poll_started_at());
                 fetcher.state_changed.notify();
             }
-            FetcherMessage::Unfollow { key, generation } => {
+            FetcherMessage::Unfollow { key, generation, pending } => {
                 let fetcher = self.fetcher_for(&key);
                 fetcher.partitions.borrow_mut().unfollow(&key, generation);
                 fetcher.state_changed.notify();
+                drop(pending);
             }
             FetcherMessage::NewSession => self.notify_all(|fetcher| fetcher.needs_new_session.set(true)),
             FetcherMessage::Resend => self.notify_all(|fetcher| fetcher.needs_resend.set(true)),
@@ -70,9 +73,20 @@ impl FetcherGroup {
         self.fetchers.borrow().iter().any(|(fetcher, _)| !fetcher.partitions.borrow().is_empty())
     }
 
-    /// Returns whether any fetcher has received a response since the last call.
-    pub(super) fn take_has_response(&self) -> bool {
-        self.fetchers.borrow().iter().filter(|(fetcher, _)| fetcher.has_response.take()).count() > 0
+    pub(super) fn adopt(&self, states: Vec<PartitionFetchState>) {
+        for state in states {
+            self.handle(FetcherMessage::Follow(state));
+        }
+    }
+
+    /// Removes the partitions that `is_released` accepts, and returns their states.
+    pub(super) fn release(&self, is_released: impl Fn(&PartitionFetchState) -> bool) -> Vec<PartitionFetchState> {
+        let mut released = Vec::new();
+        for (fetcher, _) in self.fetchers.borrow().iter() {
+            released.extend(fetcher.partitions.borrow_mut().remove_if(&is_released));
+            fetcher.state_changed.notify();
+        }
+        released
     }
 
     /// Consecutive partitions of a topic have different fetchers.
@@ -83,44 +97,48 @@ impl FetcherGroup {
         fetchers[index].0.clone()
     }
 
-    /// Follows the config and the form in which records arrive, until the task is dropped.
-    pub(super) async fn run_resize_loop(self: Rc<Self>) {
+    /// Maintains a local group until the task is dropped.
+    pub(super) async fn run_maintenance_loop(self: Rc<Self>) {
         loop {
-            sleep(RESIZE_INTERVAL).await;
-            let mut direct_bytes = 0;
-            let mut referenced_bytes = 0;
-            for (fetcher, _) in self.fetchers.borrow().iter() {
-                direct_bytes += fetcher.direct_bytes.take();
-                referenced_bytes += fetcher.referenced_bytes.take();
-            }
-            if referenced_bytes > direct_bytes {
-                self.direct_time.set(Duration::ZERO);
-            } else if direct_bytes > 0 {
-                self.direct_time.update(|time| time.saturating_add(RESIZE_INTERVAL));
-            }
+            sleep(MAINTENANCE_INTERVAL).await;
             self.resize();
+            self.context.replicas.context().fetcher_updates.check_routes();
         }
+    }
+
+    /// Returns the index of each fetcher that the group should have.
+    ///
+    /// Index 0 belongs to the shared fetcher alone, so that a leader never evicts its session in favor of a local one.
+    /// On a large host, local fetchers share indexes. One that is evicted returns its partitions for a while.
+    fn fetcher_indexes(&self) -> Vec<u8> {
+        let FetcherScope::Local(class) = self.scope else { return vec![0] };
+        let replicas = &self.context.replicas;
+        let count = usize::from(replicas.current_config().replica.fetchers).div_ceil(replicas.placement.shard_count());
+        let position = 2 * replicas.id.index() + usize::from(class == FetchClass::Direct);
+        (1..FETCHERS_MAX).cycle().skip(position * count).take(count).collect()
     }
 
     /// Replaces all fetchers if their number is wrong. The leader sends what was in flight again, because the new
     /// sessions have higher numbers (R11).
     fn resize(&self) {
-        let config = self.context.replicas.current_config();
-        // New connections would end the fallback of a lagging follower early, so the group outwaits it.
-        let direct_time_min = config.wal.fallback_after * DIRECT_PERIODS * 3 / 2;
-        let count = if self.direct_time.get() < direct_time_min { 1 } else { config.replica.fetchers };
-        if self.fetchers.borrow().len() == usize::from(count) {
+        let indexes = self.fetcher_indexes();
+        if self.fetchers.borrow().len() == indexes.len() {
             return;
         }
+        let states = self.release(|_| true);
         let start = |index| {
-            let fetcher = Rc::new(Fetcher::new(&self.context, self.leader, index));
+            let fetcher = Rc::new(Fetcher::new(self, index));
             (fetcher.clone(), spawn(TaskPriority::Foreground, fetch_loop::run(fetcher)))
         };
-        for (previous, _) in self.fetchers.replace((0..count).map(start).collect()) {
-            self.notify_all(|fetcher| fetcher.bucket.update(|bucket| bucket.or(previous.bucket.get())));
-            for partition in previous.partitions.borrow().iter() {
-                self.handle(FetcherMessage::Follow(partition.fetch_state.clone()));
-            }
+        self.fetchers.replace(indexes.into_iter().map(start).collect());
+        self.adopt(states);
+    }
+}
+
+impl Drop for FetcherGroup {
+    fn drop(&mut self) {
+        if self.scope != FetcherScope::Shared {
+            self.followed.on_local_group_stopped();
         }
     }
 }

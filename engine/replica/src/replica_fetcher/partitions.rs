@@ -50,6 +50,8 @@ pub(super) struct FetchedPartitions {
     /// The deadline for a full fetch that includes the newly added partitions. Only additions may wait: every fetch
     /// confirms the fetch offsets of all partitions in its session (R10), and these are not in the session yet.
     additions_due_at: Option<Instant>,
+    /// Whether a partition or a generation has been added since the last full fetch.
+    has_additions: bool,
     /// The end of the interval after the last full fetch.
     paced_until: Option<Instant>,
 }
@@ -89,6 +91,7 @@ impl FetchedPartitions {
             _ => {
                 self.remove(&key);
                 self.entries.insert(key, FetchedPartition { fetch_state, backoff_until: None, backoff });
+                self.has_additions = true;
                 if is_in_isr {
                     self.needs_full_fetch = true;
                 } else {
@@ -109,6 +112,16 @@ impl FetchedPartitions {
         if self.entries.get(key).is_some_and(|entry| entry.fetch_state.generation <= generation) {
             self.remove(key);
         }
+    }
+
+    /// Removes the partitions that `is_removed` accepts, and returns their states.
+    pub(super) fn remove_if(&mut self, is_removed: impl Fn(&PartitionFetchState) -> bool) -> Vec<PartitionFetchState> {
+        let states = self.iter().map(|entry| &entry.fetch_state);
+        let removed: Vec<_> = states.filter(|state| is_removed(state)).cloned().collect();
+        for state in &removed {
+            self.remove(&state.key);
+        }
+        removed
     }
 
     fn remove(&mut self, key: &TopicIdPartition) {
@@ -192,10 +205,15 @@ impl FetchedPartitions {
         self.needs_full_fetch
     }
 
+    pub(super) fn has_additions(&self) -> bool {
+        self.has_additions
+    }
+
     /// Records the start of a session. All partitions count as changed, because the standard partition entries of its
     /// first fetch express only part of their state.
     pub(super) fn on_full_fetch(&mut self, now: Instant) {
         self.needs_full_fetch = false;
+        self.has_additions = false;
         self.additions_due_at = None;
         let interval = FULL_FETCH_INTERVAL_PER_PARTITION * u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
         self.paced_until = Some(now + interval.min(MAX_FULL_FETCH_INTERVAL));

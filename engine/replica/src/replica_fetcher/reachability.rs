@@ -1,8 +1,8 @@
 //! Tells the control thread whether a leader can be reached. See docs/design/unresponsive-brokers.md.
 //!
-//! A fetch can be slow for many reasons, so a group of fetchers that gets no responses sends a probe on a new
-//! connection. A leader that has failed a probe is probed until it responds, even after it has lost its
-//! partitions. It would otherwise be elected again.
+//! A fetch can be slow for many reasons, so the shard of the shared fetcher sends a probe on a new connection if no
+//! fetcher for the leader gets responses. A leader that has failed a probe is probed until it responds, even after it
+//! has lost its partitions. It would otherwise be elected again.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,8 +26,8 @@ pub(super) async fn run(group: Rc<FetcherGroup>) {
     loop {
         sleep_until(checked_at + PROBE_INTERVAL).await;
         checked_at = now();
-        let is_unused = was_reachable && !group.has_partitions();
-        let needs_probe = !group.take_has_response() && !is_unused;
+        let is_unused = was_reachable && !group.has_partitions() && !group.followed.has_local_groups();
+        let needs_probe = !group.followed.take_has_response() && !is_unused;
         if !needs_probe {
             peer = None;
         }

@@ -69,7 +69,7 @@ use crate::partition::hooks::PartitionHooks;
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult, PartitionError};
 use crate::partition::{OffsetLookup, Partition};
 use crate::placement::{Access, Placement, Router, ShardId};
-use crate::shard::fetcher_updates::{FetcherMessage, FetcherUpdate};
+use crate::shard::fetcher_updates::FetcherMailboxes;
 use crate::shard::log_dir::LogDirs;
 use crate::shard::metrics::ReplicaMetrics;
 use crate::shard::upload_queue::UploadQueue;
@@ -196,11 +196,15 @@ impl ReplicaManager {
         })
     }
 
-    /// Spawns the tasks that run for as long as the shard does. `fetchers` has one sender per shard.
-    pub fn start(&self, fetchers: Arc<[Sender<FetcherUpdate>]>) {
+    /// Spawns the tasks that run for as long as the shard does.
+    pub fn start(&self, fetchers: FetcherMailboxes) {
         let context = self.context.clone();
-        let placement = self.placement.snapshot();
-        let fetcher_updates = async move { context.fetcher_updates.run_send_loop(fetchers, placement).await };
+        let has_other_shards = self.placement.shard_count() > 1;
+        let fetcher_updates = async move {
+            let is_local_useful =
+                || has_other_shards || context.metadata.broker_config().current().replica.fetchers > 1;
+            context.fetcher_updates.run_send_loop(fetchers, is_local_useful).await;
+        };
         spawn(TaskPriority::Foreground, fetcher_updates).detach();
         spawn(TaskPriority::Foreground, self.produce_purgatory.clone().run(self.partitions.clone())).detach();
         let proposals =
@@ -390,9 +394,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Makes the replica fetcher for `leader` close its connection and open a new one.
+    /// Makes the replica fetchers for `leader` close their connections and open new ones.
     pub fn reconnect_fetcher(&self, leader: BrokerId) {
-        self.context.fetcher_updates.push(leader, FetcherMessage::NewSession);
+        self.context.fetcher_updates.reconnect(leader);
     }
 
     /// Returns this shard's part of the checkpoint files of the directory at position `log_dir` of `log.dirs`.

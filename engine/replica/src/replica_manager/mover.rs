@@ -186,7 +186,7 @@ impl PartitionMover {
     /// Makes a partition that a move has stopped a follower again, before any request reaches it.
     fn resume_following(&self, partition: &Rc<Partition>) {
         if let TargetRole::Follower { record, leader } = TargetRole::of(&partition.key(), &self.context) {
-            self.context.fetcher_updates.push(leader, FetcherMessage::Resend);
+            self.context.fetcher_updates.push(partition.replica().fetch_set(leader), FetcherMessage::Resend);
             partition.become_follower(&record, leader);
         }
     }

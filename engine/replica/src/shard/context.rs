@@ -102,7 +102,7 @@ impl ShardContext {
             quotas,
             uploads,
             fills: FillQueue::default(),
-            fetcher_updates: FetcherUpdateQueue::default(),
+            fetcher_updates: FetcherUpdateQueue::new(&config),
             isr_proposals: OutgoingQueue::default(),
             maintenance: Rc::default(),
             has_copy_requests: Cell::new(false),

@@ -313,6 +313,8 @@ declare_metrics! {
         pub full_log_dirs: Gauge = metric("sakia_log_dirs_full"),
         /// Bytes of tiered segments whose local copies were deleted early, because less than 15% of a disk was free.
         pub evicted_bytes: Counter = metric("sakia_log_evicted_bytes_total"),
+        /// Times that a shard has moved its partitions of one leader between the broker's shared fetcher and its own.
+        pub fetcher_handovers: Counter = metric("sakia_replica_fetcher_handovers_total"),
         /// Largest number of committed records that a replica on this broker is missing.
         pub max_lag: Gauges = metric("kafka_server_replicafetchermanager_maxlag")
             .labels(&["shard"])

@@ -158,6 +158,33 @@ impl SessionConsumer {
 }
 
 #[test]
+fn consumer_sessions_continue_when_their_connections_move_to_another_shard() {
+    let fixture = Fixture::new(1, IDLE_PARTITIONS);
+    let hosts = fixture.cluster.hosts();
+    fixture.run(move |kafka| async move {
+        kafka.send("busy", &batch()).await;
+        let mut consumers = Vec::new();
+        for version in [11, 15].repeat(6) {
+            let kafka = KafkaClient::new("reader", &hosts);
+            kafka.refresh(&["busy", "idle"]).await.expect("request should succeed");
+            let mut consumer = SessionConsumer { kafka, version, session_id: 0, epoch: 0 };
+            consumer.fetch(vec![consumer.topic("busy", 1, 0), consumer.topic("idle", IDLE_PARTITIONS, 0)], 1).await;
+            let id = consumer.session_id;
+            for _ in 0..80 {
+                assert_eq!(consumer.fetch(vec![], 1).await, [(1, 0, batch().len())]);
+            }
+            assert_eq!(consumer.session_id, id);
+            consumers.push(consumer);
+        }
+        kafka.send("idle", &batch()).await;
+        for consumer in &mut consumers {
+            assert_eq!(consumer.fetch(vec![consumer.topic("busy", 1, 1)], 1).await, [(1, 0, batch().len())]);
+        }
+    });
+    assert!(fixture.cluster.metric("sakia_connection_moves_total", "") > 0);
+}
+
+#[test]
 fn consumer_session_reads_and_lists_only_changed_partitions() {
     // The first version identifies topics by name, and the second by id.
     for (version, unknown_topic) in [(11, ErrorCode::UnknownTopicOrPartition), (15, ErrorCode::UnknownTopicId)] {

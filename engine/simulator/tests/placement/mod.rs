@@ -1,5 +1,6 @@
-//! Tests of replicas that move between brokers, log directories and shards.
+//! Tests of replicas and connections that move between brokers, log directories and shards.
 
+pub mod connections;
 pub mod fill;
 pub mod large_cluster;
 pub mod log_dir_moves;

@@ -20,7 +20,7 @@ use crate::workloads::shard_moves::request_move;
 
 const TOPIC: &str = "orders";
 
-fn try_move(cluster: &Cluster, broker: usize, tp: &TopicPartition, shard: i32) -> MovePartitionResponse {
+pub fn try_move(cluster: &Cluster, broker: usize, tp: &TopicPartition, shard: i32) -> MovePartitionResponse {
     let id = cluster.brokers[broker].id;
     let tp = tp.clone();
     cluster.with_client("mover", async move |kafka| request_move(&kafka, id, tp, shard).await).expect("no response")
@@ -45,7 +45,7 @@ fn placement(cluster: &Cluster, broker: usize, topic: &str) -> Vec<PlacedPartiti
     response.expect("the broker should respond").partitions
 }
 
-fn shard_of(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> i32 {
+pub fn shard_of(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> i32 {
     let mut found = placement(cluster, broker, &tp.0);
     found.retain(|partition| partition.partition_index == tp.1);
     assert_eq!(found.len(), 1, "exactly one shard should have {tp:?}");

@@ -385,6 +385,7 @@ fn follower_uses_all_its_fetchers_only_for_direct_replication() {
         connections(fixture)
     };
     let with_references = connections_after(&mut fixture, "log.remote.wal.storage.enable", "true");
-    assert_eq!(connections_after(&mut fixture, "log.remote.wal.storage.enable", "false"), with_references + 2 * 3);
+    // The shared fetcher of each follower keeps its connection beside the four local ones.
+    assert_eq!(connections_after(&mut fixture, "log.remote.wal.storage.enable", "false"), with_references + 2 * 4);
     assert_eq!(connections_after(&mut fixture, "log.remote.wal.storage.enable", "true"), with_references);
 }

@@ -41,12 +41,19 @@ pub struct RelayConnection {
     last_requests: RefCell<BTreeMap<BrokerId, (i64, i64)>>,
     /// The error of a request with `acks=0`, for which the connection is about to be closed.
     failure: Cell<Option<ErrorCode>>,
+    depends_on_shard: Cell<bool>,
 }
 
 impl RelayConnection {
     /// Returns whether a produce request of the connection has ever been relayed.
     pub fn has_relayed(&self) -> bool {
         !self.last_requests.borrow().is_empty()
+    }
+
+    /// Returns whether the order of later batches may depend on this shard's relay, because an earlier batch was routed
+    /// to another broker or was rejected.
+    pub fn depends_on_shard(&self) -> bool {
+        self.depends_on_shard.get()
     }
 
     /// Returns the route of the partition's pending batches, if there are any.
@@ -70,6 +77,7 @@ impl RelayConnection {
         producer: Option<BatchProducer>,
         route: Route,
     ) -> Option<ErrorCode> {
+        self.depends_on_shard.update(|before| before || route != Route::Local);
         let order_error = relay.check_producer_order(key, producer).await;
         let mut in_flight = self.in_flight.borrow_mut();
         let (current, batches) = in_flight.entry(key).or_insert((route, 0));
@@ -81,6 +89,7 @@ impl RelayConnection {
 
     /// Records the outcome of a batch that was registered with [`Self::begin`], before the client learns it.
     pub fn finish(&self, relay: &Relay, key: TopicIdPartition, producer: Option<BatchProducer>, code: ErrorCode) {
+        self.depends_on_shard.update(|before| before || code.is_retriable());
         relay.producer_order.record_rejection(key, producer, code, now());
         let mut in_flight = self.in_flight.borrow_mut();
         let Entry::Occupied(mut entry) = in_flight.entry(key) else { unreachable!("the batch was registered") };

@@ -133,6 +133,10 @@ impl LeaderMemory {
 pub struct LeaderSession(RefCell<Option<Rc<Session>>>);
 
 impl LeaderSession {
+    pub fn is_open(&self) -> bool {
+        self.0.borrow().is_some()
+    }
+
     /// Handles a Relay request whose sender may act as a broker.
     pub async fn handle(
         &self,

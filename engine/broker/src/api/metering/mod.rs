@@ -28,7 +28,7 @@ use sakia_replica::replica_manager::ReplicaManager;
 use usize_cast::FromUsize;
 
 use super::metrics::ApiMetrics;
-use limited_producer::LimitDetector;
+pub(super) use limited_producer::LimitDetector;
 pub(super) use limited_producer::RequestShape;
 pub(super) use producers::ProducerFamilies;
 pub(super) use rates::ClientRateFamilies;
@@ -44,6 +44,15 @@ pub(super) struct ConnectionMeter {
 }
 
 impl ConnectionMeter {
+    /// Continues what another shard has learned about the connection's producer.
+    pub(super) fn with_detector(detector: LimitDetector) -> Self {
+        Self { detector: RefCell::new(detector), counts: Rc::default() }
+    }
+
+    pub(super) fn take_detector(&self) -> LimitDetector {
+        self.detector.take()
+    }
+
     /// Begins to measure a produce request of `bytes` bytes that contains `batches` batches.
     fn begin_produce(self: &Rc<Self>, zone: ZoneRelation, batches: usize, bytes: usize) -> MeteredProduce {
         let started_at = poll_started_at();

@@ -106,6 +106,12 @@ unsafe impl Backend for Epoll {
         let results = self.finished.drain(..).chain(self.disk_results.try_iter());
         finished.extend(results.map(|(id, result)| self.jobs.finish(id, result)));
     }
+
+    fn forget_socket(&mut self, fd: RawFd) {
+        if std::mem::take(&mut self.socket(fd).is_registered) {
+            self.poller.deregister(fd).expect("a registered socket can be removed from epoll");
+        }
+    }
 }
 
 impl Epoll {

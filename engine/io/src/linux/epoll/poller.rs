@@ -55,9 +55,14 @@ impl Poller {
         Arc::clone(&self.event)
     }
 
-    /// Watches a socket in both directions, edge-triggered, until it is closed.
+    /// Watches a socket in both directions, edge-triggered, until it is closed or deregistered.
     pub(super) fn register(&self, socket: RawFd) -> io::Result<()> {
         self.add(socket, libc::EPOLLIN | libc::EPOLLRDHUP | libc::EPOLLOUT | libc::EPOLLET)
+    }
+
+    pub(super) fn deregister(&self, socket: RawFd) -> io::Result<()> {
+        // SAFETY: The kernel ignores the event of `EPOLL_CTL_DEL`, which may be null.
+        check(unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), libc::EPOLL_CTL_DEL, socket, std::ptr::null_mut()) })
     }
 
     fn add(&self, fd: RawFd, flags: libc::c_int) -> io::Result<()> {

@@ -2,13 +2,13 @@
 
 use std::cell::Cell;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_io::{Listener, Stream, TaskPriority, sleep, spawn, timeout, yield_now};
+use sakia_io::{Listener, ShardSpec, Stream, TaskPriority, oneshot, sleep, spawn, timeout, yield_now};
 
 use crate::conformance::test_env::TestEnv;
 
@@ -57,6 +57,42 @@ async fn pair(test_env: &TestEnv) -> (Listener, Stream, Stream) {
 
 fn bytes_of(len: usize, seed: usize) -> Bytes {
     (0..len).map(|at| u8::try_from((at * 31 + at / 251 + seed) % 256).unwrap()).collect::<Vec<_>>().into()
+}
+
+pub async fn stream_moves_to_another_shard_and_back(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
+    let send_later = |text: &'static str| {
+        let client = client.clone();
+        spawn(TaskPriority::Foreground, async move {
+            sleep(Duration::from_millis(20)).await;
+            client.send(text.into()).await.unwrap();
+        })
+    };
+    // Each shard has to wait for bytes, so that its driver watches the socket.
+    let sending = send_later("one two ");
+    assert_eq!(receive_exactly(&server, 4).await, "one ");
+    sending.await;
+    let detached = server.detach();
+    let (reply, returned) = oneshot();
+    let main = move || -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(async move {
+            let server = detached.attach().unwrap();
+            server.send(receive_exactly(&server, 9).await.freeze()).await.unwrap();
+            let (attached, is_attached) = oneshot::<()>();
+            assert!(reply.send((server.detach(), attached)).is_ok());
+            is_attached.await;
+        })
+    };
+    let _other = test_env.spawner.start(ShardSpec { name: "other".into(), cpu: None }, Box::new(main)).unwrap();
+    send_later("three").await;
+    assert_eq!(receive_exactly(&client, 9).await, "two three");
+    let (detached, _attached) = returned.await.unwrap();
+    let server = detached.attach().unwrap();
+    let sending = send_later("four");
+    assert_eq!(receive_exactly(&server, 4).await, "four");
+    sending.await;
+    drop(server);
+    assert_eq!(receive_to_end(&client).await, "");
 }
 
 pub async fn echo_returns_every_byte(test_env: TestEnv) {

@@ -207,7 +207,7 @@ struct DirectEpisode {
 }
 
 /// Follows the produce requests of one connection, and decides whether its partitions must be replicated directly.
-pub(super) struct LimitDetector {
+pub(in crate::api) struct LimitDetector {
     in_flight: u32,
     /// The most requests that were ever in flight, which is taken to be the producer's limit.
     in_flight_limit: u32,
