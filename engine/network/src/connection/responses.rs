@@ -155,7 +155,9 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
                 sent_bytes: u64::from_usize(length),
             };
             self.handler.on_request_completed(&completed);
-            self.connection.load.borrow_mut().record(&completed, sent_at);
+            if self.handler.placement().is_some() {
+                self.connection.load.borrow_mut().record(&completed, sent_at);
+            }
             self.connection.recycle_stats(stats);
         }
         self.free_since = sent_at;

@@ -8,9 +8,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{now, sleep_until};
-use sakia_network::peer::PeerClient;
+use sakia_network::peer::{PeerClient, RpcError};
+use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
 
+use super::FetcherContext;
 use super::fetch_loop::connect;
 use super::group::FetcherGroup;
 use crate::cluster::messages::ControlMessage;
@@ -31,7 +33,8 @@ pub(super) async fn run(group: Rc<FetcherGroup>) {
         if !needs_probe {
             peer = None;
         }
-        let is_reachable = !needs_probe || probe(&group, &mut peer).await;
+        let is_reachable = !needs_probe
+            || matches!(probe(&group.context, group.leader, &mut peer, PROBE_INTERVAL).await, Some(Ok(())));
         if is_reachable != was_reachable {
             was_reachable = is_reachable;
             let message = ControlMessage::Reachability { leader: group.leader, is_reachable };
@@ -41,12 +44,18 @@ pub(super) async fn run(group: Rc<FetcherGroup>) {
     }
 }
 
+/// Sends the leader a request that has no effect. Returns `None` if its address is unknown.
+///
 /// Consecutive probes share the client in `peer`, because its handshakes may take longer than one probe.
-async fn probe(group: &FetcherGroup, peer: &mut Option<Rc<PeerClient>>) -> bool {
-    let Some((host, port)) = group.context.replicas.metadata().peer_address(group.leader) else { return false };
+pub(super) async fn probe(
+    context: &FetcherContext,
+    leader: BrokerId,
+    peer: &mut Option<Rc<PeerClient>>,
+    timeout: Duration,
+) -> Option<Result<(), RpcError>> {
+    let (host, port) = context.replicas.metadata().peer_address(leader)?;
     if peer.as_ref().is_none_or(|peer| peer.address().host != host || peer.address().port != port) {
-        *peer = connect(&group.context, group.leader);
+        *peer = connect(context, leader);
     }
-    let Some(peer) = peer else { return false };
-    peer.call(&ApiVersionsRequest::default(), 0, PROBE_INTERVAL).await.is_ok()
+    Some(peer.as_ref()?.call(&ApiVersionsRequest::default(), 0, timeout).await.map(drop))
 }

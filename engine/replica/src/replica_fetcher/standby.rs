@@ -1,8 +1,8 @@
 //! Keeps a connection ready for a fetcher that may be given partitions at any moment.
 //!
-//! A local fetcher gets its partitions only once it has connected. The shared fetcher keeps its connection for as long
-//! as there are local ones. A handover therefore never waits for a handshake, and replication continues if the leader
-//! accepts no further connection.
+//! A local group gets its partitions only once one of its fetchers has connected. The shared fetcher keeps its
+//! connection for as long as there are local groups. A handover therefore rarely waits for a handshake, and replication
+//! continues if the leader accepts no further connection.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,11 +10,10 @@ use std::time::Duration;
 use sakia_io::sync::select::either;
 use sakia_io::{now, sleep};
 use sakia_network::peer::PeerClient;
-use sakia_protocol::messages::api_versions::ApiVersionsRequest;
 use tracing::warn;
 
 use super::Fetcher;
-use super::fetch_loop::connect;
+use super::reachability::probe;
 
 /// The interval between the requests that keep the leader from closing an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,25 +36,24 @@ pub(super) async fn wait_for_partitions(fetcher: &Fetcher, mut peer: Option<Rc<P
 
 /// Sends one request, connecting first if necessary, and waits until the next one is due.
 async fn keep_alive(fetcher: &Fetcher, peer: &mut Option<Rc<PeerClient>>) {
-    if peer.is_none() {
-        *peer = connect(&fetcher.context, fetcher.leader);
-    }
-    if let Some(client) = peer.clone() {
-        let response = client.call(&ApiVersionsRequest::default(), 0, KEEPALIVE_TIMEOUT).await;
-        match (&response, fetcher.local_set()) {
-            (Ok(_), Some(set)) => fetcher.replicas().context().fetcher_updates.on_local_connected(set),
-            (Err(error), Some(_)) if fetcher.context.local_failure_log.record(1, now().as_duration()).is_some() => {
-                warn!(
-                    leader = %fetcher.leader, %error,
-                    "failed to open a further connection for direct replication; using one for all shards. Check the \
-                     leader's max.connections and max.connections.per.ip"
-                )
+    match probe(&fetcher.context, fetcher.leader, peer, KEEPALIVE_TIMEOUT).await {
+        None => {}
+        Some(Ok(())) => {
+            if let Some(set) = fetcher.local_set() {
+                fetcher.replicas().context().fetcher_updates.on_local_connected(set);
             }
-            _ => {}
         }
-        if response.is_err() {
+        Some(Err(error)) => {
             *peer = None;
             fetcher.return_partitions();
+            let log = &fetcher.context.local_failure_log;
+            if fetcher.local_set().is_some() && log.record(1, now().as_duration()).is_some() {
+                warn!(
+                    leader = %fetcher.leader, %error,
+                    "failed to open a further connection for direct replication; using one for all shards. If the \
+                     leader is running, check its max.connections and max.connections.per.ip"
+                );
+            }
         }
     }
     sleep(KEEPALIVE_INTERVAL).await;

@@ -78,6 +78,23 @@ pub fn start_with_load(cluster: &mut Cluster) -> (TopicPartition, Rc<History>, R
     (tp, history, consumer)
 }
 
+/// Replicates directly for three seconds, with enough load that connections move between two shards.
+pub fn replicate_over_moved_connections(cluster: &mut Cluster) {
+    cluster.brokers.iter_mut().for_each(|node| node.set_shards(2));
+    let (tp, history, consumer) = start_with_load(cluster);
+    cluster.create_topic("more", 8, 2, &[("remote.wal.storage.enable", "false")]);
+    let partitions = Vec::from_iter((0..8).map(|partition| ("more".to_owned(), partition)).chain([tp]));
+    checks::wait_full_isr(cluster, &partitions);
+    for tp in &partitions[..8] {
+        cluster.spawn_producer(&history, Workload::steady(tp, &format!("more{}", tp.1), Acks::All));
+    }
+    cluster.world.run_for(Duration::from_secs(3));
+    assert!(cluster.metric("sakia_connection_moves_total", "") > 0);
+    // A local fetcher whose connection had failed would have returned its partitions.
+    assert_eq!(cluster.metric("sakia_replica_fetcher_handovers_total", ""), 4);
+    checks::finish(cluster, &history, &[consumer]);
+}
+
 /// Returns the sum of one of Kafka's socket server metrics over `nodes`.
 fn total(nodes: &[Node], name: &str) -> u64 {
     nodes.iter().map(|node| node.metric(&format!("kafka_server_socket_server_metrics_{name}_total"), "")).sum()
@@ -108,6 +125,15 @@ fn sessions_are_renewed_under_load_and_the_whole_cluster_can_restart() {
         cluster.world.run_until(MINUTE, progress).expect("writes should resume after the restart");
         checks::finish(&mut cluster, &history, &[consumer]);
     }
+}
+
+#[test]
+fn sessions_are_renewed_after_their_connections_have_moved_between_shards() {
+    let mut cluster = new_cluster(1, "SCRAM-SHA-512");
+    replicate_over_moved_connections(&mut cluster);
+    let brokers = &cluster.brokers;
+    assert!(total(brokers, "successful_reauthentication") >= 4);
+    assert_eq!(total(brokers, "expired_connections_killed_count") + total(brokers, "failed_reauthentication"), 0);
 }
 
 #[test]

@@ -8,12 +8,10 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use sakia_io::sim::{Crash, World};
 
 use crate::checkers::checks;
-use crate::checkers::history::Acks;
 use crate::harness::MINUTE;
 use crate::harness::cluster::{Cluster, ClusterSpec, Node};
 use crate::harness::trace;
-use crate::tests::security::sasl::start_with_load;
-use crate::workloads::producer::Workload;
+use crate::tests::security::sasl::{replicate_over_moved_connections, start_with_load};
 
 const HOSTS: &[&str] = &["az1", "az2", "control", "control10", "control11"];
 
@@ -100,20 +98,7 @@ fn cluster_replicates_and_fails_over_deterministically() {
 
 #[test]
 fn encrypted_connections_move_between_shards_without_a_new_handshake() {
-    let mut cluster = Certificates::new(HOSTS).cluster(1);
-    cluster.brokers.iter_mut().for_each(|node| node.set_shards(2));
-    let (tp, history, consumer) = start_with_load(&mut cluster);
-    cluster.create_topic("more", 8, 2, &[("remote.wal.storage.enable", "false")]);
-    let partitions = Vec::from_iter((0..8).map(|partition| ("more".to_owned(), partition)).chain([tp]));
-    checks::wait_full_isr(&cluster, &partitions);
-    for tp in &partitions[..8] {
-        cluster.spawn_producer(&history, Workload::steady(tp, &format!("more{}", tp.1), Acks::All));
-    }
-    cluster.world.run_for(Duration::from_secs(3));
-    assert!(cluster.metric("sakia_connection_moves_total", "") > 0);
-    // A local fetcher whose connection had failed would have returned its partitions.
-    assert_eq!(cluster.metric("sakia_replica_fetcher_handovers_total", ""), 4);
-    checks::finish(&mut cluster, &history, &[consumer]);
+    replicate_over_moved_connections(&mut Certificates::new(HOSTS).cluster(1));
 }
 
 /// Runs a controller and one broker, which must not be able to register. Returns the warnings of both.

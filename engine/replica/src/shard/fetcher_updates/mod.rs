@@ -72,8 +72,7 @@ impl FetcherMailboxes {
     async fn apply(&self, set: FetchSet, route: Route) {
         let local = FetcherScope::Local(set.class);
         let (scope, states) = match route {
-            Route::Connecting => (local, Vec::new()),
-            Route::Connected => return,
+            Route::Connecting { .. } => (local, Vec::new()),
             Route::Local => (local, self.release(set, FetcherScope::Shared).await),
             Route::Shared => (FetcherScope::Shared, self.release(set, local).await),
         };

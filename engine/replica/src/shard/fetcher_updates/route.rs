@@ -23,9 +23,9 @@ pub(super) enum Route {
     #[default]
     Shared,
     /// The shared fetcher keeps the partitions while a local one connects, so that handshakes delay no records.
-    Connecting,
-    /// A local fetcher is ready to take the partitions.
-    Connected,
+    Connecting {
+        is_ready: bool,
+    },
     Local,
 }
 
@@ -58,8 +58,8 @@ impl RouteSelector {
     }
 
     pub(super) fn on_local_connected(&mut self) {
-        if self.route == Route::Connecting {
-            self.route = Route::Connected;
+        if let Route::Connecting { is_ready } = &mut self.route {
+            *is_ready = true;
         }
     }
 
@@ -71,10 +71,10 @@ impl RouteSelector {
     pub(super) fn advance(&mut self, is_local_useful: bool, now: Instant) -> Option<Route> {
         let wants_local = is_local_useful && (self.shared_until..self.busy_until).contains(&now);
         self.route = match (self.route, wants_local) {
-            (Route::Shared, true) => Route::Connecting,
-            (Route::Connected, true) => Route::Local,
-            (Route::Connecting | Route::Connected | Route::Local, false) => Route::Shared,
-            (Route::Connecting | Route::Local, true) | (Route::Shared, false) => return None,
+            (Route::Shared, true) => Route::Connecting { is_ready: false },
+            (Route::Connecting { is_ready: true }, true) => Route::Local,
+            (Route::Connecting { .. } | Route::Local, false) => Route::Shared,
+            (Route::Connecting { is_ready: false } | Route::Local, true) | (Route::Shared, false) => return None,
         };
         Some(self.route)
     }
@@ -83,6 +83,8 @@ impl RouteSelector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const CONNECTING: Route = Route::Connecting { is_ready: false };
 
     fn at(millis: u64) -> Instant {
         Instant::from_duration(Duration::from_millis(millis))
@@ -102,7 +104,7 @@ mod tests {
         let mut selector = RouteSelector::default();
         selector.on_records(BUSY_BYTES_MIN, at(5000));
         assert_eq!(selector.advance(false, at(5000)), None);
-        assert_eq!([5000, 6000].map(|millis| selector.advance(true, at(millis))), [Some(Route::Connecting), None]);
+        assert_eq!([5000, 6000].map(|millis| selector.advance(true, at(millis))), [Some(CONNECTING), None]);
         selector.on_local_connected();
         selector.on_records(1, at(9000));
         let routes = [9000, 14_999, 15_000].map(|millis| selector.advance(true, at(millis)));
@@ -113,9 +115,9 @@ mod tests {
     fn references_outweigh_any_amount_of_records() {
         let mut selector = RouteSelector::default();
         selector.on_records(1 << 30, at(0));
-        assert_eq!(selector.advance(true, at(0)), Some(Route::Connecting));
+        assert_eq!(selector.advance(true, at(0)), Some(CONNECTING));
         selector.keep_shared_until(at(3000));
         let routes = [1000, 2999, 3000].map(|millis| selector.advance(true, at(millis)));
-        assert_eq!(routes, [Some(Route::Shared), None, Some(Route::Connecting)]);
+        assert_eq!(routes, [Some(Route::Shared), None, Some(CONNECTING)]);
     }
 }
