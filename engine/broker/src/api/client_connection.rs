@@ -5,7 +5,9 @@ use std::rc::Rc;
 
 use sakia_io::now;
 use sakia_network::connection::DetachedConnection;
-use sakia_replica::fetch_session::{DetachedConsumerSession, DetachedReplicaSession, ReplicaSessionSlot};
+use sakia_replica::fetch_session::{
+    ConsumerSession, DetachedConsumerSession, DetachedReplicaSession, ReplicaSessionSlot,
+};
 use sakia_wal::relay::{LeaderSession, RelayConnection};
 
 use super::ApiContext;
@@ -18,6 +20,8 @@ pub struct ClientConnection {
     pub(super) replica_session: Rc<ReplicaSessionSlot>,
     /// The session ID in the last response to a consumer's fetch.
     pub(super) fetch_session_id: Cell<i32>,
+    /// The API version and the session of the last fetch, if that was retained. It does not move to another shard.
+    pub(super) retained_fetch: Cell<Option<(i16, Box<ConsumerSession>)>>,
     pub(super) throttle: Rc<ConnectionThrottle>,
     pub(super) meter: Rc<ConnectionMeter>,
     pub(super) zone: ConnectionZone,

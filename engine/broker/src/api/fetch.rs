@@ -23,6 +23,7 @@ use sakia_protocol::fetch_view::{FetchView, Isolation};
 use sakia_remote::cost::ZoneRelation;
 use sakia_replica::fetch_session::{
     ConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, ResponsePartition, is_full_fetch,
+    is_sessionless_fetch,
 };
 use sakia_replica::pacing::pace;
 use sakia_replica::partition::messages::{ConsumerFetchParams, FetchPartitionData, ReadStatus};
@@ -189,9 +190,20 @@ async fn deny_replica_fetch(context: &ApiContext, request: &Request, view: Fetch
 async fn begin_consumer_fetch(
     context: &ApiContext,
     request: &Request,
+    state: &super::ConnectionState,
     mut view: FetchView,
 ) -> Result<(FetchKind, ConsumerSession, Option<ScreenedFetch>), ErrorCode> {
-    if request.frame.len() > SMALL_FETCH_BYTES_MAX {
+    let retained = state.retained_fetch.take().filter(|(version, _)| *version == request.api_version);
+    let is_small = request.frame.len() <= SMALL_FETCH_BYTES_MAX;
+    // A partition reports its change just after it has acknowledged a write. A consumer that waits gets those records
+    // in this fetch or its next one. A tool that fetches once without waiting must not miss them.
+    if is_small && is_sessionless_fetch(&view) && view.max_wait_ms() > 0 && view.min_bytes() > 0 {
+        let mut session = retained.map(|(_, session)| *session).unwrap_or_default();
+        session.restart(&view).await;
+        request.shrink_memory(session.bytes());
+        return Ok((FetchKind::Retained, session, None));
+    }
+    if !is_small {
         view = match Box::pin(ScreenedFetch::of_consumer(context, request, view)).await {
             // This makes the client send a full request.
             Ok(screened) if !is_full_fetch(&screened.view) => return Err(ErrorCode::FetchSessionIdNotFound),
@@ -221,7 +233,7 @@ async fn handle_consumer_fetch(
     let connection = &state.throttle;
     let isolation = view.isolation();
     let has_client_rack = !view.rack_id().is_empty();
-    let begun = begin_consumer_fetch(context, &request, view).await;
+    let begun = begin_consumer_fetch(context, &request, state, view).await;
     request.release_frame();
     let request = &request;
     let (kind, mut session, screened) = match begun {
@@ -267,8 +279,13 @@ async fn handle_consumer_fetch(
     context.meter.attribute_fetch(zone.relation, request, &partitions);
     // Kafka lists the partitions that are unknown or denied last.
     partitions.sort_by_key(|entry| is_rejected_before_read(entry.data.error));
-    let session_id =
-        context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64);
+    let session_id = if kind == FetchKind::Retained {
+        let retained = context.fetch_sessions.borrow().retain(session);
+        state.retained_fetch.set(retained.map(|session| (request.api_version, Box::new(session))));
+        NO_SESSION_ID
+    } else {
+        context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64)
+    };
     state.fetch_session_id.set(session_id);
     let body = FetchResponseBody { session_id, isolation, screened, ..FetchResponseBody::new(partitions) };
     match encode_fetch_response(context, request, body).await {

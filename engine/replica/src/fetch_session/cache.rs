@@ -45,6 +45,8 @@ pub(super) const EVICTION_AGE: Duration = Duration::from_secs(120);
 pub enum FetchKind {
     /// The session is dropped after the fetch.
     Sessionless,
+    /// The client has asked for no session, but its connection keeps one for the next fetch if there is space.
+    Retained,
     /// The session is cached after the fetch if there is space.
     Full { uses_topic_ids: bool },
     /// The fetch continues a cached session.
@@ -176,7 +178,8 @@ impl FetchSessionCache {
         Ok(FetchKind::Incremental { id })
     }
 
-    /// Caches the session of a fetch whose response is ready, and returns the session id for that response.
+    /// Caches the session of a fetch whose response is ready, and returns the session id for that response. The
+    /// session of a [`FetchKind::Retained`] fetch belongs to [`Self::retain`] instead, and would be dropped.
     pub fn end_fetch(
         &mut self,
         kind: FetchKind,
@@ -210,8 +213,20 @@ impl FetchSessionCache {
                 self.insert(id, slot);
                 id
             }
-            FetchKind::Sessionless => NO_SESSION_ID,
+            FetchKind::Sessionless | FetchKind::Retained => NO_SESSION_ID,
         }
+    }
+
+    /// Counts the session of a [`FetchKind::Retained`] fetch against the cache's memory, and returns it if it fits.
+    /// Such sessions cannot be evicted, so they leave half of the memory to the others.
+    pub fn retain(&self, mut session: ConsumerSession) -> Option<ConsumerSession> {
+        session.memory = None;
+        let bytes = session.bytes();
+        if self.bytes_in_use() + bytes > self.bytes_max / 2 {
+            return None;
+        }
+        session.memory.insert(self.memory.empty_permit()).resize(bytes);
+        Some(session)
     }
 
     /// Removes the session with this id, if it belongs to `principal` and no fetch is using it.
@@ -318,6 +333,11 @@ impl FetchSessionCache {
 /// Returns whether a request lists all of its partitions, rather than the changes to a session.
 pub fn is_full_fetch(request: &FetchView) -> bool {
     matches!(request.session_epoch(), INITIAL_EPOCH | FINAL_EPOCH)
+}
+
+/// Returns whether a request neither asks for a session nor closes one.
+pub fn is_sessionless_fetch(request: &FetchView) -> bool {
+    request.session_epoch() == FINAL_EPOCH && request.session_id() == NO_SESSION_ID
 }
 
 /// Returns the epoch that follows `epoch`. It wraps around to 1, because smaller epochs denote full requests.

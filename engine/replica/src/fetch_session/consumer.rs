@@ -1,7 +1,7 @@
 //! A consumer's fetch session: which partitions each attempt of a fetch reads, and which ones its response lists.
 //!
-//! A fetch without a session uses a session that is dropped afterwards, so that it too reads only the changed
-//! partitions when it is woken.
+//! A fetch without a session uses one of which the client knows nothing, so that it too reads only the changed
+//! partitions when it is woken. Its connection may retain that session for the next such fetch.
 //!
 //! Invariant: a partition is left out of an attempt only if its last read found the consumer caught up, and neither the
 //! partition nor the consumer's parameters for it have changed since. The responses are therefore the same as if every
@@ -36,6 +36,8 @@ pub struct ConsumerSession {
     indexes: BTreeMap<(SessionTopic, i32), usize>,
     /// The source of indexes and positions.
     next_position: usize,
+    /// The partitions before this position have not been listed since the last [`Self::restart`].
+    first_listed_position: usize,
     isolation: Isolation,
     rack: Option<Arc<str>>,
     /// The latest results of the current fetch that its response may have to list.
@@ -84,6 +86,8 @@ struct CachedPartition {
     position: usize,
     /// The high watermark and log start offset that the consumer was last sent. `None` after an error.
     last_sent: Option<(Offset, Offset)>,
+    /// The last stable offset that was sent with them. A change of it alone is no reason to list the partition.
+    last_stable_offset: Option<Offset>,
     /// Where the partition is in the session's `results`.
     result_slot: Option<usize>,
 }
@@ -124,24 +128,61 @@ impl ConsumerSession {
             for (number, &params) in entry.partitions.iter().enumerate() {
                 pace(number).await;
                 if includes(position, params.index) {
-                    updated.push(self.insert(topic.get_or_insert_with(|| entry.topic.into()), params));
+                    updated.extend(self.insert(topic.get_or_insert_with(|| entry.topic.into()), params));
                 }
             }
         }
         self.waiter.mark(updated);
     }
 
-    /// Adds or updates a partition, and returns its index.
-    fn insert(&mut self, topic: &SessionTopic, params: FetchPartition) -> usize {
+    /// Makes this the session of another full request, which must be small. Its response lists all partitions, but
+    /// those that were idle in the previous response are read only if they have changed.
+    pub async fn restart(&mut self, request: &FetchView) {
+        assert!(self.results.is_empty(), "a session restarts only between two fetches");
+        self.is_incremental = false;
+        self.first_listed_position = self.next_position + 1;
+        self.update(request, |_, _| true).await;
+        self.partitions.retain(|&index, partition| {
+            if partition.position < self.first_listed_position {
+                self.name_bytes -= partition.topic.name_bytes();
+                self.indexes.remove(&(partition.topic.clone(), partition.params.index));
+                return false;
+            }
+            if let Some((high_watermark, log_start_offset)) = partition.last_sent {
+                partition.result_slot = Some(self.results.len());
+                self.results.push(FetchPartitionData {
+                    high_watermark: Some(high_watermark),
+                    last_stable_offset: partition.last_stable_offset,
+                    log_start_offset: Some(log_start_offset),
+                    ..FetchPartitionData::error(index, ErrorCode::None)
+                });
+            }
+            true
+        });
+    }
+
+    /// Adds or updates a partition. Returns its index, unless a restart repeats it with the same parameters.
+    fn insert(&mut self, topic: &SessionTopic, params: FetchPartition) -> Option<usize> {
         let index = *self.indexes.entry((topic.clone(), params.index)).or_insert_with(|| {
             self.name_bytes += topic.name_bytes();
             self.next_position += 1;
             self.next_position
         });
-        let added =
-            || CachedPartition { topic: topic.clone(), params, position: index, last_sent: None, result_slot: None };
-        self.partitions.entry(index).or_insert_with(added).params = params;
-        index
+        let partition = self.partitions.entry(index).or_insert_with(|| CachedPartition {
+            topic: topic.clone(),
+            params,
+            position: index,
+            last_sent: None,
+            last_stable_offset: None,
+            result_slot: None,
+        });
+        let previous = std::mem::replace(&mut partition.params, params);
+        if partition.position >= self.first_listed_position {
+            return Some(index);
+        }
+        self.next_position += 1;
+        partition.position = self.next_position;
+        (params != previous).then_some(index)
     }
 
     /// Removes the partitions that an incremental request lists as forgotten.
@@ -280,6 +321,7 @@ impl ConsumerSession {
                 continue;
             }
             partition.last_sent = data.high_watermark.zip(data.log_start_offset);
+            partition.last_stable_offset = data.last_stable_offset;
             if self.is_incremental && !data.records.is_empty() {
                 self.next_position += 1;
                 partition.position = self.next_position;

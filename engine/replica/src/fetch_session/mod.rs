@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | `replica` | a follower's session, which lives as long as its connection |
 //! | `replica_registry` | the bounds on a shard's follower sessions |
-//! | `consumer` | a consumer's session, which also serves a single fetch without a session |
+//! | `consumer` | a consumer's session, which also serves fetches without a session |
 //! | `cache` | a shard's consumer sessions: ids, epochs and eviction |
 //!
 //! This module performs no I/O. The handlers in `api` send the reads to the shards and encode the responses.
@@ -23,7 +23,9 @@ mod replica_registry;
 #[cfg(test)]
 mod tests;
 
-pub use cache::{DetachedConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, is_full_fetch};
+pub use cache::{
+    DetachedConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, is_full_fetch, is_sessionless_fetch,
+};
 pub use consumer::ConsumerSession;
 pub use metrics::FetchSessionMetrics;
 pub use replica::ReplicaSession;

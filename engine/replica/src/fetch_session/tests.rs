@@ -100,7 +100,7 @@ impl Broker {
         }
     }
 
-    fn begin(&mut self, request: &FetchRequest) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
+    fn view(&self, request: &FetchRequest) -> FetchView {
         let header =
             RequestHeader { api_key: ApiKey::Fetch, api_version: self.version, correlation_id: 1, client_id: None };
         let frame = encode_request(&header, request).unwrap().slice(LENGTH_BYTES..);
@@ -108,8 +108,12 @@ impl Broker {
         let mut view = FetchView::default();
         RequestHeader::decode(&mut reader).unwrap();
         view.decode(&frame, reader.position(), self.version).unwrap();
+        view
+    }
+
+    fn begin(&mut self, request: &FetchRequest) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
         let now = Instant::from_duration(self.now);
-        run(FetchSessionCache::begin_fetch(&self.cache, &view, self.version, &self.principal, now))
+        run(FetchSessionCache::begin_fetch(&self.cache, &self.view(request), self.version, &self.principal, now))
     }
 
     fn fetch_with(
@@ -152,6 +156,57 @@ impl Broker {
                 scrape.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap().parse().unwrap()
             })
     }
+}
+
+#[test]
+fn restarted_session_lists_the_request_in_order_and_reads_only_what_has_changed() {
+    let broker = Broker::new(1);
+    let mut session = ConsumerSession::default();
+    // Each entry is a partition and its fetch offset. Partition 9 always fails.
+    let fetch = |session: &mut ConsumerSession, entries: &[(i32, i64)], high_watermark| {
+        let mut request = request(0, -1, 0..0);
+        let entry = |&(partition, fetch_offset)| FetchPartition { partition, fetch_offset, ..Default::default() };
+        request.topics[0].partitions = entries.iter().map(entry).collect();
+        run(session.restart(&broker.view(&request)));
+        let (reads, _) = run(session.take_reads(|_, partition| Ok(key(partition))));
+        let result = |read: &PartitionRead| match read.key.partition.get() {
+            9 => FetchPartitionData::error(read.request_index, ErrorCode::NotLeaderOrFollower).into(),
+            _ => {
+                let last_stable_offset = Some(Offset::new(high_watermark - 1));
+                let data = FetchPartitionData { last_stable_offset, ..data(read, high_watermark, false) };
+                ConsumerReadResult::new(data, ReadStatus::CaughtUp)
+            }
+        };
+        let listed = run(session.complete(reads.iter().map(result).collect()));
+        let offsets = |entry: &ResponsePartition| {
+            let FetchPartitionData { high_watermark, last_stable_offset, .. } = entry.data;
+            assert_eq!(last_stable_offset, high_watermark.and_then(Offset::previous));
+            (entry.partition, high_watermark.map_or(-1, Offset::get))
+        };
+        (Vec::from_iter(reads.iter().map(|read| read.key.partition.get())), Vec::from_iter(listed.iter().map(offsets)))
+    };
+    assert_eq!(fetch(&mut session, &[(0, 0), (1, 0), (9, 0)], 10), (vec![0, 1, 9], vec![(0, 10), (1, 10), (9, -1)]));
+    let rotated = fetch(&mut session, &[(9, 0), (1, 0), (2, 0), (0, 5), (1, 0)], 20);
+    assert_eq!(rotated, (vec![9, 1, 2, 0], vec![(9, -1), (1, 20), (2, 20), (0, 20)]), "a repeated entry is read");
+    assert_eq!(fetch(&mut session, &[(2, 0), (0, 5)], 30), (vec![], vec![(2, 20), (0, 20)]));
+    assert_eq!(session.bytes(), 2 * PARTITION_BYTES);
+    assert_eq!(fetch(&mut session, &[(1, 0), (0, 5)], 40), (vec![1], vec![(1, 40), (0, 20)]), "1 was forgotten");
+}
+
+#[test]
+fn retained_sessions_take_no_slot_and_at_most_half_of_the_memory() {
+    let mut broker = Broker::with_memory(1, 10 * PARTITION_BYTES);
+    let retain = |broker: &Broker, mut session: ConsumerSession, partitions| {
+        run(session.restart(&broker.view(&request(0, -1, 0..partitions))));
+        broker.cache.borrow().retain(session)
+    };
+    let first = retain(&broker, ConsumerSession::default(), 3).unwrap();
+    assert!(retain(&broker, ConsumerSession::default(), 3).is_none());
+    let second = retain(&broker, ConsumerSession::default(), 2).unwrap();
+    assert_ne!(broker.open(5), NO_SESSION_ID);
+    assert_eq!(broker.metrics(), [1, 5, 0]);
+    drop((first, second));
+    assert_eq!(broker.cache.get_mut().bytes_in_use(), 5 * PARTITION_BYTES);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tells a fetch which of its partitions have changed, so that it does not have to read the others.
 //!
-//! A fetch session has one [`FetchWaiter`], and so does a fetch without a session. Reading a partition subscribes the
+//! Each session has one [`FetchWaiter`], even if its client knows of no session. Reading a partition subscribes the
 //! waiter to it. At its next change, the partition adds its index to the waiter, which may be on another shard. It then
 //! leaves the waiter alone until it has been read again, so a session that is not being used costs no work.
 //!

@@ -227,6 +227,46 @@ fn consumer_session_reads_and_lists_only_changed_partitions() {
 }
 
 #[test]
+fn fetches_without_a_session_list_all_partitions_and_read_only_the_changed_ones() {
+    for (version, unknown_topic) in [(4, ErrorCode::UnknownTopicOrPartition), (15, ErrorCode::UnknownTopicId)] {
+        let fixture = Fixture::new(1, IDLE_PARTITIONS);
+        fixture.run(move |kafka| async move {
+            kafka.refresh(&["busy", "idle"]).await.expect("request should succeed");
+            let consumer = SessionConsumer { kafka, version, session_id: 0, epoch: -1 };
+            let peer = consumer.kafka.peer(1).expect("metadata should be available");
+            let idle = consumer.topic("idle", IDLE_PARTITIONS, 0);
+            let fetch = async |busy: FetchTopic| {
+                let topics = vec![idle.clone(), busy];
+                let request = FetchRequest { max_wait_ms: 1000, min_bytes: 1, topics, ..Default::default() };
+                let response = peer.call(&request, version, SECOND * 5).await.expect("request should succeed");
+                let [idle, busy] = &response.responses[..] else { panic!("{response:?}") };
+                let offsets =
+                    idle.partitions.iter().map(|it| (it.partition_index, it.high_watermark, it.last_stable_offset));
+                assert!(
+                    offsets.eq((0..IDLE_PARTITIONS).map(|partition| (partition, 0, 0))) && response.session_id == 0
+                );
+                let busy = &busy.partitions[0];
+                (busy.error_code, busy.high_watermark, busy.records.as_ref().map_or(0, Bytes::len))
+            };
+            let len = batch().len();
+            let at = [0, 1, 2].map(|offset| consumer.topic("busy", 1, offset));
+            assert_eq!(fetch(at[0].clone()).await, (0, 0, 0));
+            consumer.produce_later("busy", SECOND / 10);
+            assert_eq!(fetch(at[0].clone()).await, (0, 1, len), "a change ends the wait");
+            assert_eq!(fetch(at[0].clone()).await, (0, 1, len), "the fetch offset has not moved");
+            assert_eq!(fetch(at[1].clone()).await, (0, 1, 0));
+            consumer.kafka.send("busy", &batch()).await;
+            assert_eq!(fetch(at[1].clone()).await, (0, 2, len), "the change happened between two fetches");
+            assert_eq!(fetch(at[2].clone()).await, (0, 2, 0));
+            consumer.kafka.delete_topic("busy").await;
+            sleep(SECOND).await;
+            assert_eq!(fetch(at[2].clone()).await, (unknown_topic.code(), -1, 0));
+        });
+        assert_eq!(fixture.reads("idle"), 40, "only the first fetch reads the idle partitions");
+    }
+}
+
+#[test]
 fn bytes_out_counts_the_records_of_a_delayed_fetch_once() {
     let fixture = Fixture::new(1, 1);
     let sent_bytes = fixture.run(|kafka| async move {
