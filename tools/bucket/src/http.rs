@@ -20,6 +20,7 @@ use sakia_remote::cost::Verb as StoreVerb;
 use sakia_remote::profile::{RequestGate, RoutineError, StoreProfile};
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use tokio_rustls::rustls::ServerConfig;
 
 use crate::BucketConfig;
 use crate::disk::Disk;
@@ -41,6 +42,7 @@ pub(crate) struct RequestHandler {
     ledger: Ledger,
     fault: FaultSwitch,
     pub(crate) profile: StoreProfile,
+    pub(crate) tls: Option<Arc<ServerConfig>>,
     gate: Mutex<RequestGate>,
     started: Instant,
 }
@@ -59,6 +61,7 @@ impl RequestHandler {
             ledger: Ledger::default(),
             fault: FaultSwitch::default(),
             profile: config.profile,
+            tls: config.tls.clone(),
             gate: Mutex::new(RequestGate::new(&config.profile)),
             started: Instant::now(),
         }

@@ -28,7 +28,10 @@ use std::time::Duration;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use sakia_remote::profile::StoreProfile;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
 
 use crate::disk::Disk;
 use crate::http::RequestHandler;
@@ -36,12 +39,16 @@ use crate::http::RequestHandler;
 /// The maximum number of threads that serve connections. There is at most one per CPU.
 const WORKERS_MAX: usize = 8;
 
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
 #[derive(Clone, Debug)]
 pub struct BucketConfig {
     /// The directory that holds the objects. It is created if it does not exist.
     pub data: PathBuf,
     /// The address to listen on. Port 0 selects a free port.
     pub listen: SocketAddr,
+    /// Makes the server speak HTTPS instead of HTTP.
+    pub tls: Option<Arc<ServerConfig>>,
     /// The buckets to create at startup.
     pub buckets: Vec<String>,
     /// The access key that requests must be signed with.
@@ -61,6 +68,7 @@ impl BucketConfig {
         Self {
             data,
             listen: SocketAddr::from(([127, 0, 0, 1], 9000)),
+            tls: None,
             buckets: vec!["sakia-wal".to_owned()],
             access_key: "sakia".to_owned(),
             secret_key: "sakia-secret".to_owned(),
@@ -196,6 +204,15 @@ async fn serve_connection(stream: std::net::TcpStream, handler: Arc<RequestHandl
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(%error, "bucket server failed to register a connection"),
     };
+    let Some(tls) = handler.tls.clone() else { return serve_requests(stream, handler).await };
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream));
+    match handshake.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(stream) => serve_requests(stream, handler).await,
+        Err(error) => tracing::debug!(%error, "TLS handshake with the bucket server failed"),
+    }
+}
+
+async fn serve_requests(stream: impl AsyncRead + AsyncWrite + Unpin, handler: Arc<RequestHandler>) {
     let faults = handler.profile.faults;
     let requests = AtomicU64::new(0);
     let service = hyper::service::service_fn(|request| {

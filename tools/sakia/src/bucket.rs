@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use clap::Args;
@@ -11,7 +11,10 @@ use sakia_cli::OutputArgs;
 use sakia_cli::error::CliError;
 use sakia_cli::stop::{self, Input};
 use sakia_io::user_file;
+use sakia_network::tls::read_tls_inputs_blocking;
 use sakia_remote::profile::StoreProfile;
+use sakia_security::config::{StoreSource, TlsConfig};
+use sakia_security::tls::server_config;
 
 use crate::logging;
 
@@ -73,6 +76,9 @@ pub(crate) struct BucketArgs {
     /// Port to listen on
     #[arg(long, default_value_t = 9000)]
     port: u16,
+    /// Serve HTTPS with the private key and the certificate chain in this PEM file
+    #[arg(long, value_name = "FILE")]
+    keystore: Option<PathBuf>,
     #[command(flatten)]
     store: ProfileArgs,
     /// File with the secret key that replaces the public one
@@ -97,6 +103,11 @@ pub(crate) fn run(args: &BucketArgs) -> Result<(), CliError> {
     if let Some(file) = &args.secret_key_file {
         let unreadable = |error| CliError::invalid(format!("cannot read {}: {error}", file.display()));
         user_file::read_text(file).map_err(unreadable)?.trim().clone_into(&mut config.secret_key);
+    }
+    if let Some(path) = args.keystore.clone() {
+        let tls = TlsConfig { keystore: Some(StoreSource::File { path, password: None }), ..TlsConfig::default() };
+        let server = read_tls_inputs_blocking(&tls).and_then(|inputs| server_config(&tls, &inputs));
+        config.tls = Some(Arc::new(server.map_err(CliError::invalid)?));
     }
     let (stop_sender, stop) = mpsc::channel();
     stop::on_signal(stop_sender.clone(), || ()).map_err(CliError::failed)?;

@@ -51,20 +51,8 @@ impl TlsEndpoint for ServerEndpoint {
     fn new(config: &TlsConfig, inputs: &TlsInputs) -> Result<Self, TlsConfigError> {
         let identity = identity(config, inputs)?.ok_or(TlsConfigError::NoKeystore)?;
         let mapper = PrincipalMapper::parse(&config.principal_mapping_rules)?;
-        let (provider, versions) = select_algorithms(config)?;
-        let builder = ServerConfig::builder_with_details(provider.clone(), inputs.clock.clone())
-            .with_protocol_versions(&versions)?;
-        let builder = if Self::verifies_peers(config) {
-            let verifier = CertificateVerifier::new(config, trusted_certificates(config, inputs)?, &provider);
-            builder.with_client_cert_verifier(Arc::new(verifier))
-        } else {
-            builder.with_no_client_auth()
-        };
-        let mut built = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key)));
-        built.ignore_client_order = true;
-        built.session_storage = Arc::new(NoServerSessionStorage {});
-        built.send_tls13_tickets = 0;
-        Ok(Self { config: Arc::new(built), mapper, expires_at: identity.expires_at })
+        let expires_at = identity.expires_at;
+        Ok(Self { config: Arc::new(build_server_config(config, inputs, identity)?), mapper, expires_at })
     }
 
     fn verifies_peers(config: &TlsConfig) -> bool {
@@ -93,6 +81,36 @@ impl ServerEndpoint {
     pub fn principal(&self, certificate: Option<&CertificateDer<'_>>) -> Result<Principal, NoMatchingRule> {
         certificate.map_or_else(|| Ok(Principal::anonymous()), |certificate| self.mapper.principal(certificate))
     }
+}
+
+/// Builds the config of a server that uses the connection types of rustls.
+///
+/// # Errors
+/// A [`TlsConfigError`] if the keystore is missing, a store is unusable, or the protocols or cipher suites are not
+/// supported.
+pub fn server_config(config: &TlsConfig, inputs: &TlsInputs) -> Result<ServerConfig, TlsConfigError> {
+    build_server_config(config, inputs, identity(config, inputs)?.ok_or(TlsConfigError::NoKeystore)?)
+}
+
+fn build_server_config(
+    config: &TlsConfig,
+    inputs: &TlsInputs,
+    identity: Identity,
+) -> Result<ServerConfig, TlsConfigError> {
+    let (provider, versions) = select_algorithms(config)?;
+    let builder =
+        ServerConfig::builder_with_details(provider.clone(), inputs.clock.clone()).with_protocol_versions(&versions)?;
+    let builder = if ServerEndpoint::verifies_peers(config) {
+        let verifier = CertificateVerifier::new(config, trusted_certificates(config, inputs)?, &provider);
+        builder.with_client_cert_verifier(Arc::new(verifier))
+    } else {
+        builder.with_no_client_auth()
+    };
+    let mut built = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key)));
+    built.ignore_client_order = true;
+    built.session_storage = Arc::new(NoServerSessionStorage {});
+    built.send_tls13_tickets = 0;
+    Ok(built)
 }
 
 /// The client side of TLS connections.

@@ -19,7 +19,7 @@ mod truststore_report;
 mod verifier;
 
 pub use connection::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, TlsConnection, record_len};
-pub use endpoint::{ClientEndpoint, ServerEndpoint, TlsEndpoint, client_config, server_name};
+pub use endpoint::{ClientEndpoint, ServerEndpoint, TlsEndpoint, client_config, server_config, server_name};
 pub use error::{StoreError, TlsConfigError, describe_error};
 pub use handshake::Handshake;
 pub use principal_mapper::NoMatchingRule;

@@ -1,5 +1,6 @@
 //! Tests of the `sakia` command line and of the generated documentation.
 
+mod bucket;
 mod cost_model;
 mod dev_errors;
 mod documented_configs;
