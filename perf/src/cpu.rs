@@ -1,7 +1,8 @@
 //! Reads CPU time from `/proc`, and divides the CPUs between a broker and the load generator.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use sakia_bench::cpu_time::{ProcessTimes, ThreadTimes};
@@ -22,6 +23,23 @@ pub(crate) fn thread_seconds(pid: u32, prefixes: &[&str]) -> f64 {
         prefixes.iter().any(|prefix| name.starts_with(prefix)).then(|| task_seconds(&task))
     });
     seconds.sum()
+}
+
+/// Returns the CPU seconds of each thread of a process, by its directory in `/proc`. It leaves out the kernel's
+/// io_uring workers, which may run on any core, and the thread that maps new memory, whose work ends.
+pub(crate) fn seconds_by_thread(pid: u32) -> BTreeMap<PathBuf, f64> {
+    let is_counted = |task: &PathBuf| {
+        fs::read_to_string(task.join("comm")).is_ok_and(|name| !name.starts_with("iou-") && name.trim() != "prefault")
+    };
+    let tasks = list_dir(format!("/proc/{pid}/task").as_ref()).filter(is_counted);
+    tasks.map(|task| (task.clone(), task_seconds(&task))).collect()
+}
+
+/// Returns the number of cores that a process could have used between two results of [`seconds_by_thread`]: its CPU
+/// time divided by that of its busiest thread.
+pub(crate) fn usable_cores(before: &BTreeMap<PathBuf, f64>, after: &BTreeMap<PathBuf, f64>) -> f64 {
+    let used = || after.iter().map(|(task, seconds)| seconds - before.get(task).unwrap_or(&0.0));
+    used().sum::<f64>() / used().fold(0.0, f64::max)
 }
 
 /// Returns the CPU seconds of the thread with this directory in `/proc`.
@@ -86,6 +104,13 @@ pub(crate) fn deprioritize_this_thread() -> Result<(), BenchError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn usable_cores_count_new_threads_and_ignore_earlier_work() {
+        let threads = |list: &[(&str, f64)]| list.iter().map(|&(task, seconds)| (task.into(), seconds)).collect();
+        let before = threads(&[("1", 90.0), ("2", 1.0), ("ended", 5.0)]);
+        assert_eq!(usable_cores(&before, &threads(&[("1", 92.0), ("2", 5.0), ("new", 4.0)])), 2.5);
+    }
 
     #[test]
     fn load_generator_avoids_the_core_of_the_broker_if_it_can() {

@@ -42,13 +42,13 @@ struct Cli {
 enum Scenario {
     /// Compare the throughput, latency and CPU time of Sakia and a warm Apache Kafka
     Compare(compare::CompareArgs),
-    /// Compare their latency over ten minutes, with three replicas, segment rolls and retention
+    /// Compare their latency and cost under the production workload, with segment rolls and retention
     Sustained(sustained::SustainedArgs),
     /// Fail if the CPU time per request has grown since the reference commit
     Cpu(cpu_regression::CpuArgs),
-    /// Measure a catch-up from the disk, its effect on producers, and five groups that read the tail
+    /// Measure a catch-up from the disk, and its effect on producers
     Reads,
-    /// Compare the CPU time of 4 and 16 shards with one, and the throughput of epoll with io_uring
+    /// Measure the CPU time and the usable cores of many shards, and the throughput of epoll against io_uring
     Shards,
     /// Measure the latency that the remote WAL adds to the object store's own latency
     E2e(e2e::E2eArgs),

@@ -10,16 +10,23 @@ use sakia_bench::RunOptions;
 use sakia_bench::cpu_time::HostTimes;
 use sakia_bench::error::BenchError;
 use sakia_bench::result::{RunResult, SeriesPoint};
-use sakia_bench::workload::{Acks, ProducerSpec, TopicSpec, Workload};
+use sakia_bench::workload::{Acks, Payload, ProducerSpec, TopicSpec, Workload};
 
 use crate::cluster::{Cluster, Topic};
 use crate::cpu;
 use crate::options::{Options, repository};
-use crate::process::{INTERRUPT, check_interrupt};
-use crate::results::median_by;
+use crate::payload::json_events;
+use crate::process::{INTERRUPT, check_interrupt, write_file};
+use crate::results::{mb_per_second, median_by};
+
+/// The number of consumer groups that read the workloads `production` and `sustained`.
+pub(crate) const PRODUCTION_GROUPS: usize = 2;
 
 /// A run gets a warning if the hypervisor takes more than this share of the CPU time.
 const STEAL_PERCENT_MAX: f64 = 1.0;
+
+/// A run gets a warning if a further consumer group reads less than this share of what the first one does.
+const GROUP_PERCENT_MIN: f64 = 90.0;
 
 /// The limits that `--quick` puts on every workload.
 const QUICK_WARMUP: Duration = Duration::from_millis(500);
@@ -38,6 +45,14 @@ pub(crate) fn workload(name: &str, options: &Options) -> Result<Workload, BenchE
 /// Returns the producers of a workload that has some.
 pub(crate) fn producer(workload: &mut Workload) -> &mut ProducerSpec {
     workload.producer.as_mut().expect("the workload file has keys for producers")
+}
+
+/// Makes the producers of a workload send JSON events, from a file in the directory of `cluster`.
+pub(crate) fn use_json_events(workload: &mut Workload, cluster: &Cluster) -> Result<(), BenchError> {
+    let file = cluster.dir().join("events.json");
+    write_file(&file, json_events())?;
+    producer(workload).payload = Payload::File(file);
+    Ok(())
 }
 
 /// Returns the options that run `workload` on `topic` until it ends or a signal arrives.
@@ -81,6 +96,36 @@ pub(crate) fn measure(
         run.warnings.push(format!("The hypervisor took {stolen:.1} % of the CPU time."));
     }
     Ok(run)
+}
+
+/// Runs a workload like [`measure`], with `groups` consumer groups that each read all records. The result has the
+/// figures of the first group, and a warning for each other one that has read much less.
+pub(crate) fn measure_with_groups(
+    cluster: &mut Cluster,
+    label: &str,
+    workload: &Workload,
+    topic: &Topic,
+    groups: usize,
+) -> Result<RunResult, BenchError> {
+    let reader = |number| {
+        let mut reader = Workload { producer: None, ..workload.clone() };
+        reader.consumer.as_mut().expect("the workload has consumers").group = Some(format!("reader-{number}"));
+        run_options(cluster, &reader, topic)
+    };
+    let readers: Vec<RunOptions> = (1..groups).map(reader).collect();
+    thread::scope(|scope| {
+        let threads: Vec<_> =
+            readers.iter().map(|reader| scope.spawn(|| sakia_bench::run(reader, &mut |_| {}))).collect();
+        let mut run = measure(cluster, label, workload, topic)?;
+        for thread in threads {
+            let percent =
+                mb_per_second(&thread.join().expect("a reader does not panic")?) / mb_per_second(&run) * 100.0;
+            if percent < GROUP_PERCENT_MIN {
+                run.warnings.push(format!("Another consumer group read only {percent:.0} % as much."));
+            }
+        }
+        Ok(run)
+    })
 }
 
 /// Runs a workload like [`measure`], while another thread runs `background` until its flag is set.
@@ -209,7 +254,7 @@ fn add_broker_cpu(series: &mut [SeriesPoint], readings: &[f64]) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use sakia_bench::workload::{Compression, KeyDistribution, Payload, RecordSize};
+    use sakia_bench::workload::{Compression, KeyDistribution, RecordSize};
 
     use super::*;
     use crate::process::list_dir;

@@ -18,6 +18,7 @@ use sakia_client::{Bootstrap, BrokerAddress, Client, Connector};
 
 pub(crate) use self::kafka::KafkaJars;
 pub(crate) use self::security::{ClientSecurity, GUEST_USER, SASL_PASSWORD, SASL_USER};
+use self::security::{KEYSTORE_FILE, TRUSTSTORE_FILE};
 pub(crate) use self::topic::Topic;
 use crate::cpu::{self, CpuSets};
 use crate::options::Options;
@@ -28,6 +29,9 @@ pub(crate) const REMOTE_WAL: &[(&str, &str)] = &[("remote.wal.storage.enable", "
 
 /// The broker config for long or fast loads through the remote WAL, because the bucket keeps its objects in memory.
 pub(crate) const SHORT_WAL_RETENTION: &str = "remote.wal.retention.ms=10000";
+
+/// The broker config that lets a consumer group begin to read within the warm-up of a workload.
+pub(crate) const NO_REBALANCE_DELAY: &str = "group.initial.rebalance.delay.ms=0";
 
 const CONTROLLER_ID: usize = 0;
 /// The brokers count as idle if they use at most `IDLE_CORES` during one `IDLE_INTERVAL`.
@@ -84,6 +88,16 @@ impl ClusterSpec {
         Self { product, brokers, bucket_option: None, ..Self::sakia(configs) }
     }
 
+    /// Describes the cluster of the production workload: three brokers with TLS. Only Sakia gets a bucket.
+    pub(crate) fn production(product: Product, configs: &[&str]) -> Self {
+        let configs = [configs, &[NO_REBALANCE_DELAY]].concat();
+        let spec = match product {
+            Product::Sakia => Self::sakia(&[&configs[..], &[SHORT_WAL_RETENTION]].concat()),
+            Product::Kafka => Self::without_bucket(product, 3, &configs),
+        };
+        Self { brokers: 3, security: ClientSecurity::Tls, ..spec }
+    }
+
     /// Describes one broker that has a CPU to itself.
     pub(crate) fn pinned(product: Product, security: ClientSecurity, configs: &[&str], cpus: &CpuSets) -> Self {
         Self { security, pinning: Some(cpus.clone()), ..Self::without_bucket(product, 1, configs) }
@@ -138,7 +152,7 @@ impl Cluster {
             None => CpuSets::detect().map(|cpus| (cpus.all.clone(), cpus.all))?,
         };
         if let Some(profile) = &spec.bucket_option {
-            cluster.start_bucket(options, bucket_port, profile, &other_cpus)?;
+            cluster.start_bucket(options, bucket_port, profile, spec.security, &other_cpus)?;
         }
         let node_binary = spec.node_binary.clone().unwrap_or_else(|| options.sakia());
         for id in CONTROLLER_ID..=spec.brokers {
@@ -160,10 +174,13 @@ impl Cluster {
             };
             let file = log_dir.with_extension("properties");
             write_file(&file, properties + &spec.configs.join("\n"))?;
-            let command = match &jars {
+            let mut command = match &jars {
                 Some(jars) => jars.prepare_node(&file)?,
                 None => sakia_command(&node_binary, &["server", "--config", &file.to_string_lossy()])?,
             };
+            if spec.security == ClientSecurity::Tls {
+                command.env("AWS_CA_BUNDLE", cluster.dir().join(TRUSTSTORE_FILE));
+            }
             let cpus = if id == CONTROLLER_ID { &other_cpus } else { &broker_cpus };
             let process = Process::start(&command, cpus, log_dir.with_extension("log"))?;
             if id == CONTROLLER_ID {
@@ -183,11 +200,21 @@ impl Cluster {
     }
 
     /// Starts a bucket that keeps its objects in memory, because a real one does not share a disk with the brokers.
-    fn start_bucket(&mut self, options: &Options, port: u16, profile: &str, cpus: &str) -> Result<(), BenchError> {
+    fn start_bucket(
+        &mut self,
+        options: &Options,
+        port: u16,
+        profile: &str,
+        security: ClientSecurity,
+        cpus: &str,
+    ) -> Result<(), BenchError> {
         let data = self.bucket_dir.insert(TempDir::create_in(Path::new("/dev/shm"))?).path();
         let port_text = port.to_string();
         let mut command = sakia_command(&options.sakia(), &["bucket", "--port", &port_text, profile])?;
         command.arg("--data").arg(data);
+        if security == ClientSecurity::Tls {
+            command.arg("--keystore").arg(self.dir().join(KEYSTORE_FILE));
+        }
         self.services.push(Process::start(&command, cpus, self.dir().join("bucket.log"))?);
         self.wait_for_listener("the bucket listens", port)
     }
@@ -279,7 +306,8 @@ fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> Str
     // The brokers share the machine, so they would pin their shards to the same CPUs.
     properties += "shard.cpus=none\n";
     if spec.bucket_option.is_some() {
-        let query = format!("endpoint=http://127.0.0.1:{bucket_port}&region=us-east-1&path-style=true");
+        let scheme = if spec.security == ClientSecurity::Tls { "https" } else { "http" };
+        let query = format!("endpoint={scheme}://127.0.0.1:{bucket_port}&region=us-east-1&path-style=true");
         // Each scenario measures one path: only topics with `REMOTE_WAL` use the bucket, and they do so at any load.
         properties += &format!(
             "log.remote.wal.storage.enable=false\n\

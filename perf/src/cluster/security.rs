@@ -16,12 +16,17 @@ pub(crate) const GUEST_USER: &str = "guest";
 
 pub(crate) const SASL_PASSWORD: &str = "perf";
 
+/// The files of [`ClientSecurity::Tls`] in a cluster's directory.
+pub(super) const KEYSTORE_FILE: &str = "keystore.pem";
+pub(super) const TRUSTSTORE_FILE: &str = "truststore.pem";
+
 const PLAIN_MODULE: &str = "org.apache.kafka.common.security.plain.PlainLoginModule required";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientSecurity {
     Plaintext,
-    /// TLS with a self-signed certificate. The load generator offers only one cipher suite, so both products use it.
+    /// TLS with a self-signed certificate, also between brokers and to the bucket. The load generator offers only one
+    /// cipher suite, so both products use it.
     Tls,
     /// PLAIN without TLS, which gives the client a principal and adds no cost per request.
     Sasl,
@@ -44,8 +49,8 @@ impl ClientSecurity {
             Self::Tls => {
                 let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])
                     .map_err(|error| BenchError::with_context("failed to generate a certificate", error))?;
-                let keystore = dir.join("keystore.pem");
-                let truststore = dir.join("truststore.pem");
+                let keystore = dir.join(KEYSTORE_FILE);
+                let truststore = dir.join(TRUSTSTORE_FILE);
                 write_file(&keystore, generated.signing_key.serialize_pem() + &generated.cert.pem())?;
                 write_file(&truststore, generated.cert.pem())?;
                 let trust = format!("ssl.truststore.type=PEM\nssl.truststore.location={}\n", truststore.display());

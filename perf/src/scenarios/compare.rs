@@ -9,15 +9,15 @@ use std::time::Duration;
 use clap::Args;
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
-use sakia_bench::workload::{Compression, Payload, Workload};
+use sakia_bench::workload::{Compression, Workload};
 
-use crate::cluster::{ClientSecurity, Cluster, ClusterSpec, Product, REMOTE_WAL, SHORT_WAL_RETENTION, Topic};
+use crate::cluster::{
+    ClientSecurity, Cluster, ClusterSpec, NO_REBALANCE_DELAY, Product, REMOTE_WAL, SHORT_WAL_RETENTION, Topic,
+};
 use crate::cpu::{CpuSets, pin_this_process};
 use crate::options::Options;
-use crate::payload::json_events;
-use crate::process::write_file;
 use crate::results::{mb_per_cpu_second, mb_per_second, median_by, p99_ms, print_run};
-use crate::runner::{fill, measure, take_turns, warm_up_jit, workload};
+use crate::runner::{PRODUCTION_GROUPS, fill, measure_with_groups, take_turns, use_json_events, warm_up_jit, workload};
 
 /// The clusters on which a workload runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,6 +27,8 @@ enum Setup {
     SingleWithTls,
     /// Two brokers that share the CPUs with everything else.
     Replicated,
+    /// Three such brokers with TLS, and a bucket with HTTPS.
+    Production,
 }
 
 /// One row of the comparison.
@@ -37,16 +39,19 @@ struct Case {
     workload: &'static str,
     title: &'static str,
     setup: Setup,
+    /// The number of times that the workload's consumers are run.
+    groups: usize,
 }
 
 impl Case {
     /// Returns a case that has the name of its workload.
     const fn new(name: &'static str, title: &'static str, setup: Setup) -> Self {
-        Self { name, workload: name, title, setup }
+        Self { name, workload: name, title, setup, groups: 1 }
     }
 }
 
-const CASES: [Case; 11] = [
+const CASES: [Case; 14] = [
+    Case { groups: PRODUCTION_GROUPS, ..Case::new("production", "Production workload", Setup::Production) },
     Case::new("large-batches", "1 MB batches", Setup::Single),
     Case::new("default-batches", "16 KB batches", Setup::Single),
     Case::new("json-lz4", "JSON events, LZ4", Setup::Single),
@@ -55,7 +60,9 @@ const CASES: [Case; 11] = [
     Case::new("tiny-requests", "100-byte requests", Setup::Single),
     Case::new("catch-up", "Catch-up reads", Setup::Single),
     Case::new("latency", "Latency at 20 MB per second", Setup::Single),
-    Case { name: "tls", workload: "default-batches", title: "TLS, 16 KB batches", setup: Setup::SingleWithTls },
+    Case { groups: 5, ..Case::new("fan-out", "Five groups at 50 MB per second", Setup::Single) },
+    Case { name: "tls", ..Case::new("default-batches", "TLS, 16 KB batches", Setup::SingleWithTls) },
+    Case { name: "tls-catch-up", ..Case::new("catch-up", "TLS, catch-up reads", Setup::SingleWithTls) },
     Case::new("replicated-large", "Replicated, 1 MB batches", Setup::Replicated),
     Case::new("replicated-default", "Replicated, 16 KB batches", Setup::Replicated),
 ];
@@ -108,15 +115,13 @@ pub(crate) fn run(args: &CompareArgs, options: &Options) -> Result<Vec<RunResult
         let mut comparison = Comparison::start(options, cases[0].setup, &cpus)?;
         for case in cases {
             let mut load = workload(case.workload, options)?;
-            if let Some(producer) = &mut load.producer {
+            if let Some(producer) = &load.producer {
                 load.duration = Duration::from_secs(options.full_or_quick(args.seconds, 1));
                 if producer.compression != Compression::None {
-                    let file = comparison.clusters[0].dir().join("events.json");
-                    write_file(&file, json_events())?;
-                    producer.payload = Payload::File(file);
+                    use_json_events(&mut load, &comparison.clusters[0])?;
                 }
             }
-            runs.extend(comparison.run(case.title, &load, options.full_or_quick(args.turns, 1), options)?);
+            runs.extend(comparison.run(case, &load, options.full_or_quick(args.turns, 1), options)?);
         }
     }
     Ok(runs)
@@ -131,18 +136,25 @@ struct Comparison {
 impl Comparison {
     /// Starts both clusters, pins the load generator accordingly, and warms Kafka up.
     fn start(options: &Options, setup: Setup, cpus: &CpuSets) -> Result<Self, BenchError> {
-        let (kafka, sakia, systems) = if setup == Setup::Replicated {
-            println!("starting two brokers of each product");
-            pin_this_process(&cpus.all)?;
-            let sakia = ClusterSpec::sakia(&[SHORT_WAL_RETENTION]);
-            (ClusterSpec::without_bucket(Product::Kafka, 2, &[]), sakia, &[KAFKA, SAKIA, SAKIA_REMOTE_WAL][..])
-        } else {
-            println!("starting one broker of each product on CPU {}", cpus.broker);
-            pin_this_process(&cpus.others)?;
-            let security = if setup == Setup::SingleWithTls { ClientSecurity::Tls } else { ClientSecurity::Plaintext };
-            let spec = |product| ClusterSpec::pinned(product, security, &[], cpus);
-            (spec(Product::Kafka), spec(Product::Sakia), &[KAFKA, SAKIA][..])
+        let (kafka, sakia) = match setup {
+            Setup::Production => {
+                println!("starting three brokers of each product");
+                (ClusterSpec::production(Product::Kafka, &[]), ClusterSpec::production(Product::Sakia, &[]))
+            }
+            Setup::Replicated => {
+                println!("starting two brokers of each product");
+                (ClusterSpec::without_bucket(Product::Kafka, 2, &[]), ClusterSpec::sakia(&[SHORT_WAL_RETENTION]))
+            }
+            Setup::Single | Setup::SingleWithTls => {
+                println!("starting one broker of each product on CPU {}", cpus.broker);
+                let security = if setup == Setup::Single { ClientSecurity::Plaintext } else { ClientSecurity::Tls };
+                let configs = &["offsets.topic.replication.factor=1", NO_REBALANCE_DELAY];
+                let spec = |product| ClusterSpec::pinned(product, security, configs, cpus);
+                (spec(Product::Kafka), spec(Product::Sakia))
+            }
         };
+        pin_this_process(if sakia.pinning.is_some() { &cpus.others } else { &cpus.all })?;
+        let systems = if sakia.brokers > 1 { &[KAFKA, SAKIA, SAKIA_REMOTE_WAL][..] } else { &[KAFKA, SAKIA][..] };
         // Sakia starts first, so that a problem with it shows at once.
         let sakia = Cluster::start(&sakia, options)?;
         let mut kafka = Cluster::start(&kafka, options)?;
@@ -153,7 +165,7 @@ impl Comparison {
     /// Runs all turns of a workload, and returns the median turn of each system.
     fn run(
         &mut self,
-        title: &str,
+        case: &Case,
         load: &Workload,
         turns: u8,
         options: &Options,
@@ -172,9 +184,9 @@ impl Comparison {
         let is_compressed = load.producer.as_ref().is_some_and(|producer| producer.compression != Compression::None);
         let warm_up_turns = if is_compressed { options.full_or_quick(COMPRESSED_WARM_UP_TURNS, 1) } else { 1 };
         for _ in 0..warm_up_turns {
-            self.run_turn(title, load, &KAFKA, shared_topics.first())?;
+            self.run_turn(case, load, &KAFKA, shared_topics.first())?;
         }
-        let turn = |index: usize| self.run_turn(title, load, &systems[index], shared_topics.get(index));
+        let turn = |index: usize| self.run_turn(case, load, &systems[index], shared_topics.get(index));
         let turns = take_turns(turns, systems.len(), turn)?;
         for (system, topic) in systems.iter().zip(&shared_topics) {
             self.clusters[system.cluster].delete_topic(topic)?;
@@ -188,7 +200,7 @@ impl Comparison {
 
     fn run_turn(
         &mut self,
-        title: &str,
+        case: &Case,
         load: &Workload,
         system: &System,
         shared_topic: Option<&Topic>,
@@ -203,7 +215,7 @@ impl Comparison {
         }
         Cluster::settle_all(&self.clusters)?;
         let cluster = &mut self.clusters[system.cluster];
-        let run = measure(cluster, &format!("{title} / {}", system.name), load, topic)?;
+        let run = measure_with_groups(cluster, &format!("{} / {}", case.title, system.name), load, topic, case.groups)?;
         if shared_topic.is_none() {
             cluster.delete_topic(topic)?;
         }

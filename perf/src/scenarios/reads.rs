@@ -1,14 +1,11 @@
-//! The `reads` scenario: measures a catch-up from the disk, five groups that read the tail, and the latency of a
-//! producer and a tailing consumer with and without a catch-up beside them.
+//! The `reads` scenario: measures a catch-up from the disk, and the latency of a producer and a tailing consumer with
+//! and without a catch-up beside them.
 //!
 //! The broker has one CPU. Its tail memory is a small part of the backlog, so a catch-up reads nearly all of it from
 //! the disk, also when it is repeated.
 
-use std::thread;
-
 use sakia_bench::error::BenchError;
-use sakia_bench::result::{RunResult, StreamSummary};
-use sakia_bench::workload::Workload;
+use sakia_bench::result::RunResult;
 
 use crate::cluster::{ClientSecurity, Cluster, ClusterSpec, Product, Topic};
 use crate::cpu::{CpuSets, deprioritize_this_thread, pin_this_process};
@@ -18,9 +15,7 @@ use crate::results::Target::AtMost;
 use crate::results::{latency_ms, mb_per_cpu_second, mb_per_second, median_by, megabytes, p99_ms, print_run};
 use crate::runner::{Trial, fill, measure, measure_beside, repeat_until, run_options, run_trials, workload};
 
-const GROUPS: usize = 5;
-const BROKER_CONFIGS: &[&str] =
-    &["memory.budget.bytes=384MiB", "offsets.topic.replication.factor=1", "group.initial.rebalance.delay.ms=0"];
+const BROKER_CONFIGS: &[&str] = &["memory.budget.bytes=384MiB"];
 
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let cpus = CpuSets::detect()?;
@@ -29,7 +24,6 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let mut cluster = Cluster::start(&spec, options)?;
     let backlog = fill(&mut cluster, &workload("catch-up-fill", options)?)?;
     let mut runs = vec![catch_up(&mut cluster, &backlog, options)?];
-    runs.push(read_tail_with_groups(&mut cluster, options)?);
     runs.extend(produce_beside_catch_up(&mut cluster, &backlog, options)?);
     Ok(runs)
 }
@@ -53,41 +47,6 @@ fn catch_up(cluster: &mut Cluster, backlog: &Topic, options: &Options) -> Result
         1000.0 / mb_per_cpu_second(&run)
     );
     Ok(run)
-}
-
-/// Returns a run with the throughput of all groups, and the latency of the one that runs with the producer.
-fn read_tail_with_groups(cluster: &mut Cluster, options: &Options) -> Result<RunResult, BenchError> {
-    let load = workload("tailing-group", options)?;
-    let topic = cluster.create_topic_for(&load, &[])?;
-    let mut readers = Vec::new();
-    for number in 1..GROUPS {
-        let mut reader = Workload { producer: None, ..load.clone() };
-        reader.consumer.as_mut().expect("the workload has consumers").group = Some(format!("reader-{number}"));
-        readers.push(run_options(cluster, &reader, &topic));
-    }
-    cluster.settle()?;
-    let run = thread::scope(|scope| {
-        let threads: Vec<_> =
-            readers.iter().map(|reader| scope.spawn(|| sakia_bench::run(reader, &mut |_| {}))).collect();
-        let mut run = measure(cluster, &format!("{GROUPS} groups read the tail"), &load, &topic)?;
-        let total = run.consume.get_or_insert_default();
-        for thread in threads {
-            let group = thread.join().expect("a reader does not panic")?.consume.unwrap_or_default();
-            add_throughput(total, &group);
-        }
-        Ok::<_, BenchError>(run)
-    })?;
-    cluster.delete_topic(&topic)?;
-    print_run(&run);
-    println!("    {:.2} CPU seconds per GB read, including the writes", 1000.0 / mb_per_cpu_second(&run));
-    Ok(run)
-}
-
-fn add_throughput(total: &mut StreamSummary, part: &StreamSummary) {
-    total.records += part.records;
-    total.bytes += part.bytes;
-    total.records_per_second += part.records_per_second;
-    total.bytes_per_second += part.bytes_per_second;
 }
 
 /// Returns the median runs without and with a catch-up.

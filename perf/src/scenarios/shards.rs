@@ -1,17 +1,17 @@
-//! The `shards` scenario: measures what 4 and 16 shards cost in CPU time compared to one, and what the epoll driver
-//! costs in throughput compared to io_uring.
+//! The `shards` scenario: measures what 4 and 16 shards cost in CPU time compared to one, how many cores a
+//! broker could use, and what the epoll driver costs in throughput compared to io_uring.
 //!
 //! Each comparison has brokers that differ in one config and take turns. The median turn of each counts.
 
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
 
-use crate::cluster::{Cluster, ClusterSpec, Product};
-use crate::cpu::{CpuSets, pin_this_process};
+use crate::cluster::{Cluster, ClusterSpec, Product, REMOTE_WAL};
+use crate::cpu::{CpuSets, pin_this_process, seconds_by_thread, usable_cores};
 use crate::options::Options;
-use crate::results::Target::AtMost;
+use crate::results::Target::{AtLeast, AtMost};
 use crate::results::{mb_per_cpu_second, mb_per_second, median_by, print_run};
-use crate::runner::{measure, take_turns, workload};
+use crate::runner::{measure, producer, take_turns, use_json_events, workload};
 
 /// The name of each workload file, and its title in the results. The rates are fixed, so both brokers do the same work.
 const SHARD_WORKLOADS: &[(&str, &str)] =
@@ -30,6 +30,9 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
         runs.extend([one, four, sixteen]);
     }
     drop(brokers);
+    for shards in [8, 16, 32] {
+        runs.extend(measure_usable_cores(shards, options)?);
+    }
 
     // As in `compare`, the broker has one CPU.
     let cpus = CpuSets::detect()?;
@@ -39,6 +42,37 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
         let [io_uring, epoll] = brokers.measure(name, title, mb_per_second, options)?;
         println!("    epoll has {:.2} times the throughput", mb_per_second(&epoll) / mb_per_second(&io_uring));
         runs.extend([io_uring, epoll]);
+    }
+    Ok(runs)
+}
+
+/// Runs the production workload on more shards than the machine may have cores. A host with a core for each thread
+/// would saturate when its busiest thread does, so the result bounds the speed-up. It says nothing about contention.
+fn measure_usable_cores(shards: u8, options: &Options) -> Result<Vec<RunResult>, BenchError> {
+    let configs = [format!("shards={shards}"), format!("remote.wal.store.threads={}", shards / 4)];
+    let spec = ClusterSpec::production(Product::Sakia, &configs.each_ref().map(String::as_str));
+    let mut cluster = Cluster::start(&spec, options)?;
+    let mut load = workload("usable-cores", options)?;
+    use_json_events(&mut load, &cluster)?;
+    load.topics.partitions *= u32::from(shards);
+    producer(&mut load).connections *= usize::from(shards);
+    let threads =
+        |cluster: &Cluster| Vec::from_iter(cluster.brokers.iter().map(|it| seconds_by_thread(it.process.id())));
+    let mut runs = Vec::new();
+    for (path, topic_configs) in [("direct", &[][..]), ("remote WAL", REMOTE_WAL)] {
+        let topic = cluster.create_topic_for(&load, topic_configs)?;
+        cluster.settle()?;
+        let before = threads(&cluster);
+        let run = measure(&mut cluster, &format!("Usable cores, {path} / shards={shards}"), &load, &topic)?;
+        let cores = before.iter().zip(threads(&cluster)).map(|(before, after)| usable_cores(before, &after));
+        print_run(&run);
+        AtLeast(f64::from(shards) * 4.0 / 5.0).print(
+            "    of the worst broker",
+            cores.fold(f64::NAN, f64::min),
+            "cores",
+        );
+        cluster.delete_topic(&topic)?;
+        runs.push(run);
     }
     Ok(runs)
 }
