@@ -157,9 +157,8 @@ pub enum Op {
 pub enum FsCall {
     /// Reads a whole file, unless it has more than this number of bytes. Returns `Content`.
     ReadFile(PathBuf, Option<u64>),
-    /// Replaces a file atomically, even across a power loss: writes `<name>.new`, syncs it, renames it and syncs the
-    /// directory. Returns `Done`.
-    ReplaceFile(PathBuf, Bytes),
+    /// Replaces a file atomically, even across a power loss, by writing `<name>.new` and renaming it. Returns `Done`.
+    ReplaceFile(PathBuf, Bytes, Persistence),
     /// Renames a file or directory. The rename is durable only after `SyncDir` on the affected directories. Returns
     /// `Done`.
     Rename {
@@ -188,6 +187,15 @@ pub enum FsCall {
     HasMountMark(PathBuf),
 }
 
+/// When the replacement of a file becomes durable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Persistence {
+    /// Before the call returns.
+    Immediate,
+    /// With the next commit of the file system's journal.
+    Deferred,
+}
+
 /// A process-wide thread pool for file system calls. They are separate so that a write, which may have to open or trim
 /// a segment, never waits for a thread behind housekeeping.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -213,7 +221,7 @@ impl FsCall {
     pub(crate) fn path(&self) -> &Path {
         match self {
             Self::ReadFile(path, _)
-            | Self::ReplaceFile(path, _)
+            | Self::ReplaceFile(path, ..)
             | Self::Rename { from: path, .. }
             | Self::RemoveFile(path)
             | Self::RemoveDirAll(path)

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::driver::{FsCall, FsResponse, Handle, Op, Outcome};
+use crate::driver::{FsCall, FsResponse, Handle, Op, Outcome, Persistence};
 use crate::executor::current;
 use crate::operation::submit;
 use crate::shortages::{WaitFor, retry_while_exhausted};
@@ -107,7 +107,18 @@ async fn read(path: &Path, bytes_max: Option<u64>) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Returns the OS error of the step that failed. The file then has either its old or its new content.
 pub async fn replace_file(path: &Path, content: Vec<u8>) -> io::Result<()> {
-    call_expecting_done(FsCall::ReplaceFile(path.to_owned(), content.into())).await
+    call_expecting_done(FsCall::ReplaceFile(path.to_owned(), content.into(), Persistence::Immediate)).await
+}
+
+/// Like [`replace_file`], but a power loss within the next seconds may restore an earlier content.
+///
+/// The new content reaches the drive before the rename, but the drive is not asked to flush its cache. Some drives
+/// complete no other write during a flush.
+///
+/// # Errors
+/// Returns the same errors as [`replace_file`].
+pub async fn replace_file_without_flush(path: &Path, content: Vec<u8>) -> io::Result<()> {
+    call_expecting_done(FsCall::ReplaceFile(path.to_owned(), content.into(), Persistence::Deferred)).await
 }
 
 /// Returns the path of the temporary file that [`replace_file`] writes.

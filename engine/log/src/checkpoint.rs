@@ -1,7 +1,7 @@
 //! Checkpoint and marker files of a log directory and its partition directories, in Kafka's text formats.
 //!
-//! Every file is replaced atomically: write a temporary file, sync it, rename it, and sync the directory. A corrupt
-//! file is logged and treated as missing. Its contents are rebuilt from the log, so it never prevents startup.
+//! Every file is replaced atomically, by renaming a temporary file. A corrupt file is logged and treated as missing.
+//! Its contents are rebuilt from the log, so it never prevents startup.
 //! ```text
 //! recovery-point-offset-checkpoint        offsets below which each log is synced
 //! replication-offset-checkpoint           high watermarks
@@ -85,6 +85,12 @@ impl OffsetCheckpoint {
             return Err(CheckpointParseError { line: offsets.len() + 3 });
         }
         Ok(Self { offsets })
+    }
+
+    /// Returns whether `earlier` has the same partitions, and none of them with a higher offset.
+    pub(crate) fn has_only_risen_since(&self, earlier: &Self) -> bool {
+        self.offsets.keys().eq(earlier.offsets.keys())
+            && self.offsets.values().zip(earlier.offsets.values()).all(|(offset, earlier)| offset >= earlier)
     }
 
     /// Reads the checkpoint. A missing or corrupt file yields an empty checkpoint, and corruption is logged.

@@ -102,8 +102,8 @@ pub struct LogDir {
     recovery_points: OffsetCheckpoint,
     log_starts: OffsetCheckpoint,
     high_watermarks: OffsetCheckpoint,
-    /// The content that this process has made durable in each checkpoint file.
-    written_checkpoints: RefCell<BTreeMap<&'static str, Vec<u8>>>,
+    /// The content that this process has last written to each checkpoint file.
+    written_checkpoints: RefCell<BTreeMap<&'static str, OffsetCheckpoint>>,
 }
 
 impl LogDir {
@@ -217,6 +217,9 @@ impl LogDir {
     /// Replaces the recovery point, log start offset and high watermark checkpoints. A file is skipped if this process
     /// has already written the same content. Calls must not overlap.
     ///
+    /// The files are durable afterwards, except that a power loss may undo a rise of the high watermarks. They rise all
+    /// the time under load, and the records below them are not synced either.
+    ///
     /// # Errors
     /// Returns an I/O error if a write fails. Previous versions of the files may still be in place.
     pub async fn write_checkpoints(&self, checkpoints: &Checkpoints) -> io::Result<()> {
@@ -225,14 +228,27 @@ impl LogDir {
         self.write_if_changed(HIGH_WATERMARK_FILE, &checkpoints.high_watermarks).await
     }
 
+    /// Like [`Self::write_checkpoints`], but the high watermarks are durable too.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::write_checkpoints`].
+    pub async fn write_final_checkpoints(&self, checkpoints: &Checkpoints) -> io::Result<()> {
+        self.written_checkpoints.borrow_mut().remove(HIGH_WATERMARK_FILE);
+        self.write_checkpoints(checkpoints).await
+    }
+
     async fn write_if_changed(&self, name: &'static str, checkpoint: &OffsetCheckpoint) -> io::Result<()> {
-        let content = checkpoint.encode();
+        let path = self.path.join(name);
         // The entry is removed first, because the file may have either content after a failed write.
         let previous = self.written_checkpoints.borrow_mut().remove(name);
-        if previous.as_ref() != Some(&content) {
-            fs::replace_file(&self.path.join(name), content.clone()).await?;
+        match previous {
+            Some(previous) if previous == *checkpoint => {}
+            Some(previous) if name == HIGH_WATERMARK_FILE && checkpoint.has_only_risen_since(&previous) => {
+                fs::replace_file_without_flush(&path, checkpoint.encode()).await?;
+            }
+            _ => fs::replace_file(&path, checkpoint.encode()).await?,
         }
-        self.written_checkpoints.borrow_mut().insert(name, content);
+        self.written_checkpoints.borrow_mut().insert(name, checkpoint.clone());
         Ok(())
     }
 }

@@ -97,7 +97,7 @@ impl BrokerLogDir {
 
     /// Writes the final checkpoints and then the clean shutdown marker.
     pub(super) async fn close(&self, state: &ShardCheckpoint, epoch: Option<BrokerEpoch>) -> io::Result<()> {
-        self.write_checkpoints(state).await?;
+        self.dir.write_final_checkpoints(&checkpoints(state, self.state())).await?;
         if state.is_complete {
             self.dir.clear_failure_marker().await?;
         } else if self.dir.clean_shutdown().is_none() {
@@ -109,10 +109,6 @@ impl BrokerLogDir {
         // A process that never registered has changed nothing, so the previous marker's epoch is still valid.
         let previous_epoch = self.dir.clean_shutdown().and_then(|marker| marker.broker_epoch);
         CleanShutdownMarker { broker_epoch: epoch.or(previous_epoch) }.write(self.dir.path()).await
-    }
-
-    async fn write_checkpoints(&self, state: &ShardCheckpoint) -> io::Result<()> {
-        self.dir.write_checkpoints(&checkpoints(state, self.state())).await
     }
 
     /// Writes the checkpoint files every `interval` and on request, until a shard stops or
@@ -140,7 +136,7 @@ impl BrokerLogDir {
                 Some((deleted, collect_checkpoints(shards, self.index).await?))
             };
             let Either::Left(Some((deleted, state))) = either(due, self.closing.wait()).await else { return };
-            if let Err(error) = self.write_checkpoints(&state).await {
+            if let Err(error) = self.dir.write_checkpoints(&checkpoints(&state, self.state())).await {
                 let is_disk_full = self.state().full.raise_on(&error);
                 if is_disk_full || is_resource_exhausted(&error) {
                     // The existing files remain valid, because a truncated log waits for its checkpoint.

@@ -9,13 +9,13 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::driver::{FsCall, FsResponse};
+use crate::driver::{FsCall, FsResponse, Persistence};
 use crate::file::OpenOptions;
 use crate::fs::{DirEntry, temp_path};
 use crate::user_file::read_at_most;
 
 use super::blocking_pool::{BlockingResult, OpenedFile};
-use super::sys::{disk_space, has_write_hint, set_write_hint, sync_file_system};
+use super::sys::{disk_space, has_write_hint, set_write_hint, sync_file_system, write_back};
 
 const LOCK_FILE: &str = ".lock";
 
@@ -75,7 +75,7 @@ pub(super) fn call(call: FsCall) -> BlockingResult {
         FsCall::ReadFile(path, Some(bytes_max)) => {
             BlockingResult::Fs(File::open(path).and_then(|file| read_at_most(file, bytes_max)).map(FsResponse::Content))
         }
-        FsCall::ReplaceFile(path, content) => done(replace_file(&path, &content)),
+        FsCall::ReplaceFile(path, content, persistence) => done(replace_file(&path, &content, persistence)),
         FsCall::Rename { from, to } => done(fs::rename(from, to)),
         FsCall::RemoveFile(path) => done(fs::remove_file(path)),
         FsCall::RemoveDirAll(path) => done(fs::remove_dir_all(path)),
@@ -91,16 +91,24 @@ pub(super) fn call(call: FsCall) -> BlockingResult {
     }
 }
 
-fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+fn replace_file(path: &Path, content: &[u8], persistence: Persistence) -> io::Result<()> {
     let temporary = temp_path(path);
     let mut file = File::create(&temporary)?;
-    if let Err(error) = file.write_all(content).and_then(|()| file.sync_all()) {
+    let written = file.write_all(content).and_then(|()| match persistence {
+        Persistence::Immediate => file.sync_all(),
+        // The commit that makes the rename durable flushes the drive's cache first, and so includes the content.
+        Persistence::Deferred => write_back(&file),
+    });
+    if let Err(error) = written {
         // The disk may be full, so give the space back.
         let _ = fs::remove_file(&temporary);
         return Err(error);
     }
     drop(file);
     fs::rename(&temporary, path)?;
+    if persistence == Persistence::Deferred {
+        return Ok(());
+    }
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent),
         _ => sync_dir(Path::new(".")),

@@ -217,6 +217,14 @@ pub(super) fn sync_file_system(path: &Path) -> io::Result<()> {
     check(unsafe { libc::syncfs(dir.as_raw_fd()) })
 }
 
+/// Sends the dirty pages of a file to the drive, and waits for them. Unlike a sync, this neither commits the file's
+/// metadata nor flushes the drive's cache.
+pub(super) fn write_back(file: &std::fs::File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: The descriptor stays open during the call, which takes no pointers.
+    check(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) })
+}
+
 /// Gives a file a write lifetime hint. Linux keeps the hint in the cached inode and never stores it, and it has no
 /// effect on a file that is not written. The call may block.
 pub(super) fn set_write_hint(path: &Path) -> io::Result<()> {

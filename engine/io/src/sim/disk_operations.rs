@@ -5,12 +5,12 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use usize_cast::{FromUsize, IntoUsize};
 
-use crate::driver::{FsCall, FsResponse, Op, Outcome};
+use crate::driver::{FsCall, FsResponse, Op, Outcome, Persistence};
 use crate::file::OpenOptions;
 use crate::fs::temp_path;
 use crate::memory::{BLOCK, ReadBuffer};
@@ -138,33 +138,22 @@ impl State {
             Op::Open { path, options } if options.create && self.random.ratio(1, 2) => {
                 drop(self.open(shard, path, *options))
             }
-            Op::Fs(FsCall::ReplaceFile(path, content)) => {
-                self.abandon_replace(site, shard, path.clone(), content.clone())
-            }
+            // The crash comes before the write, during it, before the sync of the directory, or after that.
+            Op::Fs(FsCall::ReplaceFile(path, content, persistence)) => match self.random.below(4) {
+                0 => {}
+                1 => {
+                    let disk = &mut self.machines[site.0].disk;
+                    if let Ok(node) = disk.open(&temp_path(path), IfMissing::Create) {
+                        drop(disk.set_len(node, 0));
+                        disk.write_torn(node, 0, content, &mut self.random);
+                    }
+                }
+                2 => drop(self.call(shard, FsCall::ReplaceFile(path.clone(), content.clone(), Persistence::Deferred))),
+                _ => drop(self.call(shard, FsCall::ReplaceFile(path.clone(), content.clone(), *persistence))),
+            },
             Op::Fs(FsCall::RemoveDirAll(path)) => self.machines[site.0].disk.remove_dir_torn(path, &mut self.random),
             Op::Fs(call) if self.random.ratio(1, 2) => drop(self.call(shard, call.clone())),
             _ => {}
-        }
-    }
-
-    /// Simulates a crash between any two steps of a file replacement: write, sync, rename and directory sync.
-    fn abandon_replace(&mut self, site: MachineId, shard: usize, path: PathBuf, content: bytes::Bytes) {
-        match self.random.below(4) {
-            0 => {}
-            1 => {
-                let disk = &mut self.machines[site.0].disk;
-                if let Ok(node) = disk.open(&temp_path(&path), IfMissing::Create) {
-                    drop(disk.set_len(node, 0));
-                    disk.write_torn(node, 0, &content, &mut self.random);
-                }
-            }
-            2 => {
-                let disk = &mut self.machines[site.0].disk;
-                if write_file(disk, &temp_path(&path), &content, &mut self.random).is_ok() {
-                    drop(disk.rename(&temp_path(&path), &path));
-                }
-            }
-            _ => drop(self.call(shard, FsCall::ReplaceFile(path, content))),
         }
     }
 
@@ -200,11 +189,13 @@ impl State {
             FsCall::ReadFile(path, Some(bytes_max)) => {
                 return read_at_most(read_file(disk, &path)?.as_slice(), bytes_max).map(FsResponse::Content);
             }
-            FsCall::ReplaceFile(path, content) => {
+            FsCall::ReplaceFile(path, content, persistence) => {
                 let new = temp_path(&path);
                 write_file(disk, &new, &content, &mut self.random)?;
                 disk.rename(&new, &path)?;
-                sync_path(disk, path.parent().unwrap_or(Path::new("/")))?;
+                if persistence == Persistence::Immediate {
+                    sync_path(disk, path.parent().unwrap_or(Path::new("/")))?;
+                }
             }
             FsCall::Rename { from, to } => disk.rename(&from, &to)?,
             FsCall::RemoveFile(path) => disk.remove_file(&path)?,

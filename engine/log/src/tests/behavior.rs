@@ -1391,6 +1391,43 @@ fn checkpoint_file_is_written_only_if_it_changed_or_its_last_write_failed() {
 }
 
 #[test]
+fn power_loss_undoes_only_a_rise_of_the_high_watermarks_before_the_final_checkpoint() {
+    use std::collections::BTreeSet;
+
+    use crate::checkpoint::{HIGH_WATERMARK_FILE, OffsetCheckpoint};
+    use crate::log_dir::{Checkpoints, LogDir};
+
+    fn checkpoints(offsets: &[i64]) -> Checkpoints {
+        let entry = |(topic, at): (&str, &i64)| ((topic.to_owned(), key().partition), offset(*at));
+        let offsets = ["a", "b"].into_iter().zip(offsets).map(entry).collect();
+        Checkpoints { high_watermarks: OffsetCheckpoint { offsets }, ..Checkpoints::default() }
+    }
+    let survivors = |writes: &'static [&[i64]], is_final: bool| {
+        let survivor = |seed| {
+            let site = TestMachine::new(seed);
+            site.run(async move {
+                let dir = LogDir::open("/data".as_ref()).await.unwrap();
+                for offsets in writes {
+                    dir.write_checkpoints(&checkpoints(offsets)).await.unwrap();
+                }
+                if is_final {
+                    dir.write_final_checkpoints(&checkpoints(writes[writes.len() - 1])).await.unwrap();
+                }
+            });
+            site.machine.crash(Crash::PowerLoss);
+            let content = site.machine.disk().content(format!("/data/{HIGH_WATERMARK_FILE}")).unwrap();
+            OffsetCheckpoint::decode(&content).unwrap().offsets.values().map(|at| at.get()).collect()
+        };
+        Vec::from_iter((0..20).map(survivor).collect::<BTreeSet<Vec<i64>>>())
+    };
+    assert_eq!(survivors(&[&[1, 5], &[2, 5]], false), [[1, 5], [2, 5]]);
+    assert_eq!(survivors(&[&[1, 5], &[2, 5]], true), [[2, 5]]);
+    assert_eq!(survivors(&[&[1, 5], &[2, 6], &[3, 5]], false), [[3, 5]], "a truncation is durable");
+    assert_eq!(survivors(&[&[1, 5], &[2]], false), [[2]], "a deletion is durable");
+    assert_eq!(survivors(&[&[1], &[2, 5]], false), [[2, 5]], "a new log is durable");
+}
+
+#[test]
 fn unsynced_close_keeps_records_epochs_and_producers_across_power_losses() {
     for seed in 0..20 {
         let site = TestMachine::new(seed);

@@ -287,6 +287,9 @@ pub async fn replace_file_replaces_whole_content(test_env: TestEnv) {
         let content = pattern(len, 9);
         fs::replace_file(&path, content.clone()).await.unwrap();
         assert!(fs::read_file(&path).await.unwrap() == content);
+        let content = pattern(len, 4);
+        fs::replace_file_without_flush(&path, content.clone()).await.unwrap();
+        assert!(fs::read_file(&path).await.unwrap() == content);
     }
     let entries = fs::list_dir(&test_env.dir).await.unwrap();
     assert_eq!(entries.len(), 1, "the temporary file is gone");
