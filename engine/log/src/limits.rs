@@ -44,6 +44,14 @@ pub const JOURNAL_REPLAY_CONCURRENCY: usize = 32;
 /// The maximum number of segment writes in flight per shard and log directory. Further logs wait in a queue.
 pub const SEGMENT_WRITES_IN_FLIGHT_MAX: usize = 16;
 
+/// The average interval at which the logs of one shard in one log directory write the ends of their rolled segments,
+/// unless something needs that earlier. Each such write is followed by the syncs of the segment and its state files,
+/// which would saturate the drive when hundreds of logs roll together.
+pub const ROLLED_WRITE_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
+
+/// The number of logs that may do so at once.
+pub const ROLLED_WRITE_BURST: u32 = 4;
+
 /// The maximum number of unwritten chunks per log. At the limit, appends fail with `AppendError::Busy`, which applies
 /// backpressure when the disk is slower than the producers.
 pub const TAIL_CHUNKS_UNWRITTEN_MAX: usize = 16;

@@ -24,9 +24,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use sakia_io::prefetch::{Prefetch, prefetch_target};
-use sakia_io::{ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant, Lease};
+use sakia_io::{ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant, Lease, random_u64};
 use sakia_protocol::batch::{BatchHeader, headers, slice_crc};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
+use usize_cast::IntoUsize;
 
 pub(crate) use commit::{Commit, JournalPin};
 pub(crate) use memory::Activity;
@@ -179,15 +180,19 @@ impl Tail {
         let carried = self.carried(end);
         let needed = (carried.len() + len).next_multiple_of(BLOCK);
         let preferred_len = match self.chunks.back() {
+            // Hundreds of logs may roll at once, and all of them then need a new chunk.
+            Some(last) if last.segment != end.segment => (self.chunk_len / 4).max(TAIL_CHUNK_BYTES_MIN),
             Some(_) if memory.is_under_pressure() => (self.chunk_len / 2).max(TAIL_CHUNK_BYTES_MIN),
-            Some(last) => memory.next_chunk_len(last.writer.capacity(), last.allocated_before),
+            Some(last) => memory.next_chunk_len(last.writer.capacity().next_power_of_two(), last.allocated_before),
             None => self.chunk_len,
         };
+        // Logs with the same load would otherwise allocate, fill and write their chunks at the same moments.
+        let chunk_len = if preferred_len > self.chunk_len { shorten_randomly(preferred_len) } else { preferred_len };
         let allocated_before = memory.allocated_bytes();
         // The arena rounds sizes up to a power of two, so the chunk might as well use that space.
         let needed = if needed < TAIL_CHUNK_BYTES_MAX { needed.next_power_of_two() } else { needed };
         // If memory is exhausted, fall back to the smallest chunk that fits rather than reject the batch.
-        let mut writer = match memory.chunk(preferred_len.max(needed)).or_else(|_| memory.chunk(needed)) {
+        let mut writer = match memory.chunk(chunk_len.max(needed)).or_else(|_| memory.chunk(needed)) {
             Err(full) if is_replicated && full.requested > full.budget / 2 => {
                 memory.overflow_chunk(needed).ok_or(TailFull::Overflow)?
             }
@@ -251,11 +256,12 @@ impl Tail {
         chunk.written = write.filled;
     }
 
-    /// Returns the end offset of the oldest chunk with unwritten data, if that chunk will receive no more batches.
-    fn unwritten_full_chunk_end(&self, active_segment: Offset) -> Option<Offset> {
+    /// Returns the end offset of the oldest chunk with unwritten data, if that chunk or a later one is full.
+    fn unwritten_full_chunk_end(&self) -> Option<Offset> {
         let index = self.first_unwritten();
         let chunk = self.chunks.get(index)?;
-        (index + 1 < self.chunks.len() || chunk.segment != active_segment).then_some(chunk.next)
+        let is_full = self.chunks.get(index + 1)?.segment == chunk.segment;
+        (is_full || index + 2 < self.chunks.len()).then_some(chunk.next)
     }
 
     /// Assigns the next chunk to the cache if it is written and is not the last.
@@ -352,6 +358,11 @@ impl Tail {
             }
         }
     }
+}
+
+/// Returns a whole number of blocks that is more than half of `len`, and at most `len`.
+fn shorten_randomly(len: usize) -> usize {
+    len - random_u64().into_usize() % (len / 2) / BLOCK * BLOCK
 }
 
 impl Prefetch for Tail {

@@ -2,7 +2,7 @@
 //!
 //! Normally the journal has already committed the batches, and a chunk is written once it is full. A chunk is written
 //! earlier if its batches bypass the journal, or if the journal, the tail memory or a flush needs it. A rolled segment
-//! is trimmed after its last write and finalized in the background.
+//! is trimmed after its last write and finalized in the background. Logs that roll together take turns for that write.
 //!
 //! At most one write per log is in flight, so writes to the same block never race. Rewriting a block never changes the
 //! bytes already written (R5). Cancelling a write takes the log offline, because the outcome is unknown.
@@ -194,10 +194,18 @@ impl LogWriter {
     }
 
     fn is_write_due(&self) -> bool {
-        let segments = self.store.segments();
-        let full_chunk_end = || self.tail.borrow().unwritten_full_chunk_end(segments.active().base);
-        segments.file_end().offset < self.write_target.get()
-            || full_chunk_end().is_some_and(|end| end <= self.written_offset())
+        self.file_end().offset < self.write_target.get()
+            || self.tail.borrow().unwritten_full_chunk_end().is_some_and(|end| end <= self.written_offset())
+    }
+
+    /// Makes the end of a rolled segment due if the queue admits another such write. Otherwise the next append tries
+    /// again, and [`MemoryUser::sweep`] requests the write if none comes.
+    fn maybe_request_rolled_write(&self) {
+        let rolled_end = self.store.segments().active().base;
+        let is_waiting = self.file_end().offset.max(self.write_target.get()) < rolled_end;
+        if is_waiting && rolled_end <= self.written_offset() && self.journal.write_queue.try_admit_rolled_write() {
+            self.write_target.set(rolled_end);
+        }
     }
 
     fn is_sync_due(&self) -> bool {
@@ -207,7 +215,11 @@ impl LogWriter {
 
     /// Puts the log in the write queue if a write or sync is due.
     pub(super) fn schedule_write(self: &Rc<Self>) {
-        if !self.is_scheduled.get() && (self.is_write_due() || self.is_sync_due()) && self.health.is_open() {
+        if self.is_scheduled.get() {
+            return;
+        }
+        self.maybe_request_rolled_write();
+        if (self.is_write_due() || self.is_sync_due()) && self.health.is_open() {
             self.is_scheduled.set(true);
             let priority = if self.is_bypassing_journal() { WritePriority::Commit } else { WritePriority::WriteBehind };
             self.journal.write_queue.push(self, priority);

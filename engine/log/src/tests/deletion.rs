@@ -7,7 +7,7 @@ use sakia_io::{BLOCK, TaskPriority, fs, sleep, spawn, timeout};
 use sakia_protocol::epoch_cache::EpochCache;
 
 use super::harness::{
-    LIMIT, TestMachine, append, batch, closed, crashed, offset, open, outline, produced, read_all, shared,
+    LIMIT, TestMachine, append, batch, closed, crashed, offset, open, outline, produced, read_all, release, shared,
     small_segments,
 };
 use crate::limits::JOURNAL_BYPASS_BYTES;
@@ -111,6 +111,10 @@ fn retention_and_the_journal_fence_do_not_hold_the_write_lock() {
             fill(&log).await;
             log.update_config(LogConfig { roll: LogConfig::default().roll, ..expiring() });
             append(&log, &batch(1, 10, 0)).await;
+            if is_retention {
+                // A large batch that needs a new chunk would otherwise wait for the write of this one too.
+                release(&log).await;
+            }
             disk.slow(OPERATION);
             let busy = log.clone();
             let housekeeping = spawn(TaskPriority::Background, async move {

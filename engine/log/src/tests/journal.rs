@@ -13,7 +13,7 @@ use super::harness::{
     wait_until_written,
 };
 use crate::journal::replay;
-use crate::limits::JOURNAL_PURGE_INTERVAL;
+use crate::limits::{JOURNAL_PURGE_INTERVAL, ROLLED_WRITE_INTERVAL};
 use crate::log_dir::{PartitionDir, delete_partition};
 use crate::{
     AppendError, DiskFullFlag, Journal, JournalRegistry, Log, LogConfig, LogError, LogResources, RecoveryInfo,
@@ -539,4 +539,22 @@ fn corrupt_record_is_reported_as_data_loss_until_the_controller_knows() {
             open_logs(1, config, &resources(MEMORY), info).await;
         });
     }
+}
+
+#[test]
+fn logs_that_roll_together_finalize_in_turn_unless_they_are_flushed_or_idle() {
+    TestMachine::new(1).run(async {
+        let logs = open_logs(60, small_segments(), &resources_with_journal(64 << 20), closed()).await;
+        let finalized = || logs.iter().filter(|log| log.recovery_point() > Offset::ZERO).count();
+        append_to_all(&logs, 16_000, 0).await;
+        append_to_all(&logs, 500, 1).await;
+        for number in 2..22 {
+            sakia_io::sleep(ROLLED_WRITE_INTERVAL).await;
+            append_to_all(&logs, 1, number).await;
+        }
+        assert!((20..30).contains(&finalized()), "{} logs", finalized());
+        assert_eq!(logs[59].flush().await.unwrap(), offset(22));
+        sakia_io::sleep(Duration::from_secs(3)).await;
+        assert_eq!(finalized(), 60);
+    });
 }
