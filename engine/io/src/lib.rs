@@ -87,7 +87,7 @@ pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use poll_monitor::{attribute_stall, maybe_yield, poll_started_at, should_yield, take_longest_poll};
 pub use preflight::{IoUringError, PreflightError, preflight, write_remedy};
 pub use resolver::{Resolution, Resolver};
-pub use sakia_rate_limiter::{Backoff, RateLimiter};
+pub use sakia_rate_limiter::{Backoff, RateLimiter, WindowedSum};
 pub use shard::{
     DriverSpawner, Shard, ShardHandle, ShardMain, ShardSpec, ShardStatus, Spawner, ThreadSpawner, with_bulk_threads,
 };

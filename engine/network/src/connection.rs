@@ -56,8 +56,8 @@ use crate::transport::Transport;
 pub use detached::DetachedConnection;
 pub(crate) use frames::describe_foreign_protocol;
 use frames::{BASE_BUFFER_BYTES, FrameReader, ReceiveBuffer};
-pub use placement::ConnectionPlacement;
 use placement::{ConnectionLoad, RENEWAL_INTERVAL};
+pub use placement::{ConnectionPlacement, FetcherLoad};
 use responses::write_responses;
 
 /// How long earlier requests have to complete after the peer has sent an invalid one. The connection is then closed

@@ -1,11 +1,14 @@
-//! Limits how often something happens: [`RateLimiter`] for operations, and [`Backoff`] for retries.
+//! Limits how often something happens: [`RateLimiter`] for operations, and [`Backoff`] for retries. [`WindowedSum`]
+//! only measures it.
 //!
 //! The caller supplies the time. This is a crate of its own so that the crates without I/O can use it, and `sakia_io`
 //! re-exports it for the others.
 
 mod backoff;
+mod window;
 
 pub use backoff::Backoff;
+pub use window::WindowedSum;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -159,6 +159,7 @@ impl Shard {
             mailboxes.to_combiner(CombinerMessage::Download),
             start.metrics.fetcher_sent_bytes.clone(),
             start.followed_leaders.clone(),
+            start.connection_placement.clone(),
         ));
         replicas.add_listener(&fetchers);
         let groups = Rc::new(GroupRuntime::new(

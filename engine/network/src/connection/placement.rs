@@ -7,18 +7,18 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use sakia_io::Instant;
+use sakia_io::{Instant, WindowedSum};
 use sakia_protocol::api::ApiKey;
 
 use super::CompletedRequest;
 
-/// The work within one [`WINDOW`] at which each level begins. They are far apart, so that similar clients count alike,
+/// The work within one second at which each level begins. They are far apart, so that similar clients count alike,
 /// and a heavy one is not taken for one of many light ones.
-const LEVELS: [u64; 3] = [64 << 10, 1 << 20, 16 << 20];
-const WINDOW: Duration = Duration::from_secs(1);
+const LEVELS: [u64; 3] = [128 << 10, 1 << 20, 16 << 20];
 
-/// What a request adds to the work besides its bytes and those of its response.
-const WORK_PER_REQUEST: u64 = 1024;
+/// What a request adds to the work besides its bytes and those of its response. It takes about as much CPU time as
+/// the transfer of this many bytes.
+const WORK_PER_REQUEST: u64 = 8 << 10;
 
 /// The interval at which a busy connection renews its claim. Claims thus follow clients that have slowed down or left.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,7 +71,7 @@ impl ConnectionPlacement {
         self.claims.lock().expect("no thread panics while it holds the lock")
     }
 
-    /// Claims a place on the best shard. That is this one, unless another has fewer connections at the same level.
+    /// Counts a connection on the shard with the fewest others of its class, or on this shard if it cannot move.
     fn claim(&self, class: LoadClass, is_movable: bool) -> Claim {
         let mut claims = self.lock();
         let rank = |shard: &usize| {
@@ -101,8 +101,7 @@ impl Drop for Claim {
 /// The recent traffic of one connection, and its claim. It moves with the connection.
 #[derive(Default)]
 pub(super) struct ConnectionLoad {
-    window_end: Instant,
-    window_work: u64,
+    recent_work: WindowedSum,
     /// The highest class since the last renewal.
     peak: Option<LoadClass>,
     /// The class to claim when the next request arrives.
@@ -122,12 +121,8 @@ impl ConnectionLoad {
     }
 
     fn add_work(&mut self, kind: ConnectionKind, work: u64, now: Instant) {
-        if now >= self.window_end {
-            self.window_end = now + WINDOW;
-            self.window_work = 0;
-        }
-        self.window_work += work;
-        let Some(level) = LEVELS.iter().rposition(|start| self.window_work >= *start) else { return };
+        let recent_work = self.recent_work.add(work, now.as_duration());
+        let Some(level) = LEVELS.iter().rposition(|start| recent_work >= *start) else { return };
         if self.peak.is_some_and(|peak| peak.level >= level) {
             return;
         }
@@ -149,7 +144,7 @@ impl ConnectionLoad {
         }
     }
 
-    /// Claims a place if one is due. Returns its shard if that is not the one of `placement`.
+    /// Makes a new claim if one is due. Returns the shard to which the connection should move, if any.
     pub(super) fn maybe_place(
         &mut self,
         placement: &ConnectionPlacement,
@@ -160,6 +155,30 @@ impl ConnectionLoad {
         self.claim = None;
         let shard = self.claim.insert(placement.claim(class, is_movable())).place.shard;
         (shard != placement.shard).then_some(shard)
+    }
+}
+
+/// Counts a connection that this broker has opened to a leader like that of a follower, so that others avoid its shard.
+/// The connection never moves.
+pub struct FetcherLoad {
+    placement: ConnectionPlacement,
+    load: ConnectionLoad,
+    renew_at: Instant,
+}
+
+impl FetcherLoad {
+    pub fn new(placement: ConnectionPlacement) -> Self {
+        Self { placement, load: ConnectionLoad::default(), renew_at: Instant::START }
+    }
+
+    /// Records a fetch. Even an idle session fetches periodically, so the claim needs no timer.
+    pub fn record(&mut self, record_bytes: u64, now: Instant) {
+        self.load.add_work(ConnectionKind::Follower, record_bytes + WORK_PER_REQUEST, now);
+        if now >= self.renew_at {
+            self.renew_at = now + RENEWAL_INTERVAL;
+            self.load.renew();
+        }
+        self.load.maybe_place(&self.placement, || false);
     }
 }
 
@@ -245,6 +264,22 @@ mod tests {
         assert_eq!(per_shard(&all, 3, |it| it.work_per_second > 0), [1, 1, 1]);
         drop(all);
         assert!(shards[0].lock().iter().all(|claims| claims.of_all_kinds(0) == 0));
+    }
+
+    #[test]
+    fn followers_avoid_the_shard_of_a_fetcher_while_it_is_busy() {
+        let shards = ConnectionPlacement::for_shards(2);
+        let destination = || {
+            let mut load = ConnectionLoad::default();
+            load.add_work(Follower, 2 << 20, Instant::START);
+            load.maybe_place(&shards[0], || true)
+        };
+        let mut fetcher = FetcherLoad::new(shards[0].clone());
+        let mut fetch_at = |millis| fetcher.record(0, Instant::from_duration(Duration::from_millis(millis)));
+        (0..15_000).step_by(5).for_each(&mut fetch_at);
+        assert_eq!(destination(), Some(1));
+        (15_000..35_000).step_by(500).for_each(&mut fetch_at);
+        assert_eq!(destination(), None);
     }
 
     #[test]

@@ -17,8 +17,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Instant, Task, TaskPriority, maybe_yield, now, sleep, sleep_until, spawn, timeout, with_jitter};
+use sakia_io::{
+    Instant, Task, TaskPriority, maybe_yield, now, poll_started_at, sleep, sleep_until, spawn, timeout, with_jitter,
+};
 use sakia_log::limits::JOURNAL_BYPASS_BYTES;
+use sakia_network::connection::FetcherLoad;
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::binary::DecodeError;
@@ -194,6 +197,9 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
     let download_bytes = fetcher.replicas().config.memory.wal_download_bytes;
     let download_share = (fetcher.scope == FetcherScope::Shared).then(|| SessionShare::new(sessions, download_bytes));
     let mut connection = LeaderConnection { peer, session: Rc::default(), in_flight: VecDeque::new(), download_share };
+    // Local fetchers need no claim, because they are spread like the partitions.
+    let mut load =
+        (fetcher.scope == FetcherScope::Shared).then(|| FetcherLoad::new(fetcher.context.connection_placement.clone()));
     loop {
         if fetcher.needs_new_session.take() {
             return SessionEnd::Restart;
@@ -233,6 +239,9 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
                     info!(leader = %fetcher.leader, "established replica fetch session");
                 }
                 let record_bytes = record_bytes(&response);
+                if let Some(load) = &mut load {
+                    load.record(u64::from_usize(record_bytes), poll_started_at());
+                }
                 // The journal takes so few records. More wait for the disk, and the transfer of the next response
                 // should overlap with that.
                 let is_written_soon = (1..JOURNAL_BYPASS_BYTES).contains(&record_bytes);

@@ -109,7 +109,8 @@ impl FetcherGroup {
     /// Returns the index of each fetcher that the group should have.
     ///
     /// Index 0 belongs to the shared fetcher alone, so that a leader never evicts its session in favor of a local one.
-    /// On a large host, local fetchers share indexes. One that is evicted returns its partitions for a while.
+    /// A host with many shards has more local fetchers than indexes. If the leader then evicts the session of one, the
+    /// shared fetcher takes its partitions for a while.
     fn fetcher_indexes(&self) -> Vec<u8> {
         let FetcherScope::Local(class) = self.scope else { return vec![0] };
         let replicas = &self.context.replicas;

@@ -29,6 +29,7 @@ use std::sync::Arc;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{LogRateLimiter, Sender, Task, TaskPriority, spawn};
 use sakia_metrics::Counter;
+use sakia_network::connection::ConnectionPlacement;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
 use crate::placement::ShardId;
@@ -58,6 +59,7 @@ struct FetcherContext {
     downloads: Option<Sender<Vec<DownloadRequest>>>,
     sent_bytes: Counter,
     leaders: FollowedLeaders,
+    connection_placement: ConnectionPlacement,
     local_failure_log: LogRateLimiter,
 }
 
@@ -148,9 +150,11 @@ impl ReplicaFetcherManager {
         downloads: Option<Sender<Vec<DownloadRequest>>>,
         sent_bytes: Counter,
         leaders: FollowedLeaders,
+        connection_placement: ConnectionPlacement,
     ) -> Self {
+        let local_failure_log = LogRateLimiter::default();
         let context =
-            FetcherContext { replicas, downloads, sent_bytes, leaders, local_failure_log: LogRateLimiter::default() };
+            FetcherContext { replicas, downloads, sent_bytes, leaders, connection_placement, local_failure_log };
         Self { context: Rc::new(context), groups: RefCell::default() }
     }
 

@@ -109,6 +109,26 @@ fn direct_replication_uses_every_shard_of_both_brokers_while_another_topic_uses_
 }
 
 #[test]
+fn switch_from_local_fetchers_to_the_bucket_costs_few_extra_gets() {
+    for seed in sample_seeds(1..=5) {
+        let mut cluster = start(seed, 2);
+        let history = History::new();
+        let partitions = create_topic(&cluster, "orders", &[DIRECT]);
+        produce(&cluster, &history, &partitions, Acks::All);
+        let has_handed_over = |count| cluster.brokers[1].metric("sakia_replica_fetcher_handovers_total", "") >= count;
+        assert!(cluster.poll_until(10 * SECOND, || has_handed_over(4)), "seed {seed}");
+        let before = cluster.bucket.ledger();
+        cluster.alter_topic("orders", DIRECT.0, "true");
+        cluster.world.run_for(SECOND);
+        assert!(has_handed_over(8), "seed {seed}");
+        let requests = cluster.bucket.ledger().since(&before);
+        let puts = requests.attempts(Verb::Put);
+        assert!(puts > 30 && requests.attempts(Verb::Get) <= puts + 12, "seed {seed}: {requests:?}");
+        checks::finish(&mut cluster, &history, &[]);
+    }
+}
+
+#[test]
 fn follower_replicates_without_a_pause_if_the_leader_refuses_further_connections() {
     let mut cluster = start(1, 2);
     let history = History::new();

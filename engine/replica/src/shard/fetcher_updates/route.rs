@@ -7,12 +7,12 @@
 
 use std::time::Duration;
 
-use sakia_io::Instant;
+use sakia_io::{Instant, WindowedSum};
+use usize_cast::FromUsize;
 
-/// A set is busy if it receives this many bytes of records within [`WINDOW`]. That is about thirty times the traffic of
+/// A set is busy if it receives this many bytes of records within a second. That is about thirty times the traffic of
 /// an idle session.
 const BUSY_BYTES_MIN: usize = 16 << 10;
-const WINDOW: Duration = Duration::from_secs(1);
 
 /// How long a set counts as busy afterwards, so that a load with pauses keeps its connections.
 const BUSY_TIME: Duration = Duration::from_secs(10);
@@ -33,8 +33,7 @@ pub(super) enum Route {
 #[derive(Default)]
 pub(super) struct RouteSelector {
     route: Route,
-    window_end: Instant,
-    window_bytes: usize,
+    recent_bytes: WindowedSum,
     busy_until: Instant,
     shared_until: Instant,
 }
@@ -42,12 +41,7 @@ pub(super) struct RouteSelector {
 impl RouteSelector {
     /// Counts records that have come directly from the leader.
     pub(super) fn on_records(&mut self, bytes: usize, now: Instant) {
-        if now >= self.window_end {
-            self.window_end = now + WINDOW;
-            self.window_bytes = 0;
-        }
-        self.window_bytes += bytes;
-        if self.window_bytes >= BUSY_BYTES_MIN {
+        if self.recent_bytes.add(u64::from_usize(bytes), now.as_duration()) >= u64::from_usize(BUSY_BYTES_MIN) {
             self.busy_until = now + BUSY_TIME;
         }
     }
