@@ -5,15 +5,22 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
-use sakia_io::{Sender, TaskPriority, blocking, spawn};
+use sakia_io::{TaskPriority, blocking, spawn};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::get::{GetError, SelectedSlices, SliceBytes};
 use sakia_replica::partition::messages::{FetchedData, FollowerFetchResult};
 use sakia_replica::replica_fetcher::download::{DownloadRequest, LONG_SLICE_BYTES, SliceRecipient};
-use sakia_replica::replica_manager::ReplicaManager;
 use sakia_replica::replica_manager::messages::ReplicaMessage;
+
+use crate::downloader::Download;
+use crate::messages::CombinerMessage;
+use crate::service::RemoteWal;
+
+/// A download whose slices the shards are verifying. The first shard that finds corruption takes it.
+type SharedDownload = Arc<Mutex<Option<Download>>>;
 
 /// The slices of one WAL object for the partitions of one shard. Their contents have not been verified.
 pub struct DownloadedSlices {
@@ -27,28 +34,27 @@ struct Delivery {
     is_fill: bool,
     /// The follower of each slice, in the order of the slices.
     recipients: Vec<SliceRecipient>,
-    /// The download is complete when all shards have dropped this sender without sending an error.
-    errors: Sender<GetError>,
+    download: SharedDownload,
 }
 
 impl DownloadedSlices {
     /// Every slice must have a recipient in `request`.
-    pub(crate) fn new(request: &DownloadRequest, slices: SelectedSlices, errors: Sender<GetError>) -> Self {
+    pub(crate) fn new(request: &DownloadRequest, slices: SelectedSlices, download: SharedDownload) -> Self {
         let recipient = |key| request.recipient(key).expect("only slices with a recipient are selected");
         let recipients = slices.headers().map(|slice| recipient(&slice.key)).collect();
-        let delivery = Delivery { object: request.object.object, is_fill: slices.is_fill(), recipients, errors };
+        let delivery = Delivery { object: request.object.object, is_fill: slices.is_fill(), recipients, download };
         Self { slices, delivery }
     }
 
     /// Verifies and delivers the slices. Decompression is too slow for a shard and runs on the blocking pool.
-    pub(crate) fn verify_and_deliver(self, replicas: &Rc<ReplicaManager>) {
+    pub(crate) fn verify_and_deliver(self, wal: &Rc<RemoteWal>) {
         let Self { slices, delivery } = self;
         if slices.decompressed_bytes() == 0 {
-            return delivery.complete(replicas, slices.open());
+            return delivery.complete(wal, slices.open());
         }
-        let replicas = replicas.clone();
+        let wal = wal.clone();
         spawn(TaskPriority::Foreground, async move {
-            delivery.complete(&replicas, blocking(move || slices.open()).await);
+            delivery.complete(&wal, blocking(move || slices.open()).await);
         })
         .detach();
     }
@@ -57,11 +63,10 @@ impl DownloadedSlices {
 impl Delivery {
     /// Partitions that have only small slices go first, so that their writes do not wait behind those of a busy
     /// partition. The slices of each partition keep their order.
-    fn complete(self, replicas: &Rc<ReplicaManager>, verified: Result<Vec<SliceBytes>, GetError>) {
+    fn complete(self, wal: &RemoteWal, verified: Result<Vec<SliceBytes>, GetError>) {
         let slices = match verified {
             Ok(slices) => slices,
-            // Sending fails if another shard has already reported an error.
-            Err(error) => return drop(self.errors.try_send(error)),
+            Err(error) => return self.report_corruption(wal, error),
         };
         let large = slices.iter().filter(|slice| u64::from(slice.header.raw_length) >= LONG_SLICE_BYTES);
         let busy: BTreeSet<TopicIdPartition> = large.map(|slice| slice.header.key).collect();
@@ -73,6 +78,15 @@ impl Delivery {
             })
             .collect();
         results.sort_by_key(|result| busy.contains(&result.key));
-        replicas.handle(ReplicaMessage::FetchResults(results));
+        wal.replicas.handle(ReplicaMessage::FetchResults(results));
+    }
+
+    fn report_corruption(self, wal: &RemoteWal, error: GetError) {
+        let download = self.download.lock().expect("no thread panics while it holds the lock").take();
+        if let Some((download, combiner)) = download.zip(wal.combiner.clone()) {
+            let message = CombinerMessage::DownloadCorrupt(Box::new(download), error);
+            // Sending fails only while the process is exiting.
+            spawn(TaskPriority::Foreground, async move { drop(combiner.send(message).await) }).detach();
+        }
     }
 }

@@ -7,15 +7,16 @@
 //! to its fetch sessions. Their requests share a download that is in flight (R26).
 //!
 //! The combiner thread reads only the object's manifest. Each shard verifies its own slices (`downloaded_slices`), so
-//! the work per byte scales with the shards. If an object cannot be read, the partitions that need it are notified and
-//! fall back to direct replication (R12).
+//! the work per byte scales with the shards, and the combiner hears of the download again only if one is corrupt. If
+//! an object cannot be read, the partitions that need it are notified and fall back to direct replication (R12).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use sakia_io::{LogRateLimiter, OneshotReceiver, OneshotSender, TaskPriority, mailbox, now, oneshot, sleep, spawn};
+use sakia_io::{LogRateLimiter, OneshotReceiver, OneshotSender, TaskPriority, now, oneshot, sleep, spawn};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::wal::get::{
     DownloadPlan, DownloadedRanges, FollowerPosition, GetError, SelectedSlices, select_slices,
@@ -108,6 +109,12 @@ impl SharedGets {
     }
 }
 
+/// A request and the state of its attempts. Dropping it releases the request's share of the download memory.
+pub struct Download {
+    pub(crate) request: DownloadRequest,
+    retry: GetRetry,
+}
+
 /// Downloads the objects that this broker's replica fetchers request.
 pub(crate) struct Downloader {
     context: Rc<CombinerContext>,
@@ -123,41 +130,66 @@ impl Downloader {
     /// Spawns one task per object. The fetchers bound the number of downloads in flight.
     pub fn start_downloads(self: &Rc<Self>, requests: Vec<DownloadRequest>) {
         for request in requests {
-            spawn(TaskPriority::Foreground, self.clone().download(request)).detach();
+            let retry = GetRetry::new(now().as_duration(), self.context.config.wal.fallback_after);
+            spawn(TaskPriority::Foreground, self.clone().run(Download { request, retry })).detach();
         }
     }
 
-    async fn download(self: Rc<Self>, request: DownloadRequest) {
-        let mut retry = GetRetry::new(now().as_duration(), self.context.config.wal.fallback_after);
-        let bucket = self.context.bucket(request.object.object.bucket).ok();
+    /// Repeats a download in which a shard has found a corrupt slice, if the retry policy allows that. All shards then
+    /// receive their slices again, and followers ignore those that they have.
+    pub fn on_corrupt(self: &Rc<Self>, mut download: Download, error: GetError) {
+        let downloader = self.clone();
+        spawn(TaskPriority::Foreground, async move {
+            if downloader.wait_to_retry(&mut download, error.into()).await {
+                downloader.run(download).await;
+            }
+        })
+        .detach();
+    }
+
+    async fn run(self: Rc<Self>, mut download: Download) {
         loop {
-            let attempt_timeout = retry.attempt_timeout(now().as_duration());
-            let Err(error) = self.try_download(&request, attempt_timeout).await else { return };
-            self.context.metrics.get_failures.with(&[error.metric_label()]).increment();
-            let is_breaker_open = bucket.is_none_or(|bucket| bucket.is_breaker_open());
-            let time = now().as_duration();
-            match retry.failed(error.kind(), is_breaker_open, time) {
-                Some(delay) => sleep(delay).await,
-                None => {
-                    // The checker of the bucket logs the failures that do not concern a particular object.
-                    let is_logged =
-                        |bucket: &Rc<Bucket>| error.kind() == GetFailure::Other || bucket.handle.is_foreign();
-                    if !bucket.is_some_and(is_logged)
-                        && let Some(objects) = self.failure_log.record(1, time)
-                    {
-                        warn!(
-                            object = ?request.object.object, objects, %error,
-                            "failed to download WAL object; falling back to direct replication"
-                        );
-                    }
-                    return self.report_failure(&request, error.kind()).await;
-                }
+            let attempt_timeout = download.retry.attempt_timeout(now().as_duration());
+            let error = match self.try_download(&download.request, attempt_timeout).await {
+                Ok(selected) => return self.deliver(download, selected).await,
+                Err(error) => error,
+            };
+            if !self.wait_to_retry(&mut download, error).await {
+                return;
             }
         }
     }
 
-    /// Joins or starts one download, and delivers the slices that were requested.
-    async fn try_download(&self, request: &DownloadRequest, attempt_timeout: Duration) -> Result<(), DownloadError> {
+    /// Waits until the next attempt is due. If there is none, reports the failure and returns `false`.
+    async fn wait_to_retry(&self, Download { request, retry }: &mut Download, error: DownloadError) -> bool {
+        self.context.metrics.get_failures.with(&[error.metric_label()]).increment();
+        let bucket = self.context.bucket(request.object.object.bucket).ok();
+        let is_breaker_open = bucket.is_none_or(|bucket| bucket.is_breaker_open());
+        let time = now().as_duration();
+        if let Some(delay) = retry.failed(error.kind(), is_breaker_open, time) {
+            sleep(delay).await;
+            return true;
+        }
+        // The checker of the bucket logs the failures that do not concern a particular object.
+        let is_logged = |bucket: &Rc<Bucket>| error.kind() == GetFailure::Other || bucket.handle.is_foreign();
+        if !bucket.is_some_and(is_logged)
+            && let Some(objects) = self.failure_log.record(1, time)
+        {
+            warn!(
+                object = ?request.object.object, objects, %error,
+                "failed to download WAL object; falling back to direct replication"
+            );
+        }
+        self.report_failure(request, error.kind()).await;
+        false
+    }
+
+    /// Joins or starts one download, and returns the slices that were requested.
+    async fn try_download(
+        &self,
+        request: &DownloadRequest,
+        attempt_timeout: Duration,
+    ) -> Result<SelectedSlices, DownloadError> {
         let metrics = &self.context.metrics;
         let unavailable = |reason: &str| DownloadError::Store(StoreError::Transient { reason: reason.to_owned() });
         let space = self.context.space().ok_or_else(|| unavailable("the broker is not registered"))?;
@@ -190,20 +222,20 @@ impl Downloader {
             bucket.recent_heads.borrow_mut().insert(key, &head);
         }
         request.permit.grow_to(request.object.needed_bytes() + selected.decompressed_bytes());
-        Ok(self.deliver(request, selected).await?)
+        Ok(selected)
     }
 
-    /// Sends slices to their shards, and waits until all shards have verified them or one has found corruption.
-    ///
-    /// The retry after corruption delivers the slices of all shards again. Followers ignore those that they have.
-    async fn deliver(&self, request: &DownloadRequest, selected: SelectedSlices) -> Result<(), GetError> {
-        let (errors, mut first_error) = mailbox(1);
-        for (shard, slices) in selected.group_by(|slice| Some(request.recipient(&slice.key)?.shard)) {
-            let slices = DownloadedSlices::new(request, slices, errors.clone());
+    /// Sends slices to their shards, which keep the download until all of them have verified theirs.
+    async fn deliver(&self, download: Download, selected: SelectedSlices) {
+        let shared = Arc::new(Mutex::new(None));
+        let request = &download.request;
+        let by_shard = selected.group_by(|slice| Some(request.recipient(&slice.key)?.shard)).into_iter();
+        let messages: Vec<_> =
+            by_shard.map(|(shard, slices)| (shard, DownloadedSlices::new(request, slices, shared.clone()))).collect();
+        *shared.lock().expect("no other thread has the lock yet") = Some(download);
+        for (shard, slices) in messages {
             let _ = self.context.shards[shard.index()].send(RemoteWalMessage::Downloaded(slices)).await;
         }
-        drop(errors);
-        first_error.recv().await.map_or(Ok(()), Err)
     }
 
     /// Notifies the partitions for which the leader referenced the object.

@@ -22,6 +22,7 @@ use sakia_replica::replica_fetcher::download::DownloadRequest;
 use sakia_replication::IndexedSlice;
 
 use crate::downloaded_slices::DownloadedSlices;
+use crate::downloader::Download;
 use crate::recovery::WalReadError;
 use crate::relay::{RelayUpload, RelayedRange};
 
@@ -69,6 +70,8 @@ pub enum CombinerMessage {
     DirectLoad(LoadSample),
     /// Downloads each object once and sends its slices to the shards that own their partitions.
     Download(Vec<DownloadRequest>),
+    /// Returns a download in which a shard has found a corrupt slice.
+    DownloadCorrupt(Box<Download>, GetError),
     /// Finds the slices that continue the log of an uncleanly elected leader (R20).
     Scan(ScanRequest),
     /// Downloads and validates slices that a scan or a replay has found.

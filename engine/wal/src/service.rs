@@ -46,6 +46,8 @@ pub struct RemoteWal {
     pub(crate) replicas: Rc<ReplicaManager>,
     /// The remote WAL services of all shards, by shard number.
     pub(crate) shards: Arc<[Sender<RemoteWalMessage>]>,
+    /// `None` if the broker has no remote WAL.
+    pub(crate) combiner: Option<Sender<CombinerMessage>>,
     pub(crate) metrics: Arc<RemoteWalMetrics>,
     /// `None` if tiered storage is disabled.
     pub(crate) tiered: Option<Rc<TieredStorage>>,
@@ -95,7 +97,8 @@ impl RemoteWal {
     ) -> Rc<Self> {
         let service = Rc::new(Self {
             tiered,
-            slice_reader: SliceReader::new(combiner),
+            slice_reader: SliceReader::new(combiner.clone()),
+            combiner,
             backups,
             backfill_permits: Semaphore::new(backfill::MAX_CONCURRENT_SEGMENT_WRITES),
             backfill_cache: BackfillCache::new(),
@@ -112,7 +115,7 @@ impl RemoteWal {
     }
 
     /// Handles a message from the combiner or from another shard without waiting.
-    pub fn handle(&self, message: RemoteWalMessage) {
+    pub fn handle(self: &Rc<Self>, message: RemoteWalMessage) {
         let replicas = &self.replicas;
         match message {
             RemoteWalMessage::Published(slices) => {
@@ -130,7 +133,7 @@ impl RemoteWal {
                     }
                 }
             }
-            RemoteWalMessage::Downloaded(slices) => slices.verify_and_deliver(replicas),
+            RemoteWalMessage::Downloaded(slices) => slices.verify_and_deliver(self),
             RemoteWalMessage::DownloadFailed(results) => replicas.handle(ReplicaMessage::FetchResults(results)),
             RemoteWalMessage::MetadataRecords(records) => writer::submit(self, records),
             RemoteWalMessage::AppendMetadataRecords { key, records } => writer::append(self, key, &records),

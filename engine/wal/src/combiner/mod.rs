@@ -181,6 +181,7 @@ impl Combiner {
             }
             CombinerMessage::WriteCheckpoint { reply } => self.checkpointer.request(reply),
             CombinerMessage::Download(objects) => self.downloader.start_downloads(objects),
+            CombinerMessage::DownloadCorrupt(download, error) => self.downloader.on_corrupt(*download, error),
             CombinerMessage::Replay(request) => self.replayer.enqueue_replay(request),
             CombinerMessage::Scan(request) => self.recovery.enqueue_scan(request),
             CombinerMessage::ReadSlices(request) => self.slice_downloader.enqueue(request),
