@@ -150,6 +150,11 @@ impl FollowerProgress {
         self.in_flight
     }
 
+    /// Returns the end of the records that the follower has written or has been sent, if either is known.
+    pub fn delivered_end(&self) -> Option<Offset> {
+        self.end().max(self.in_flight.map(|in_flight| in_flight.next))
+    }
+
     /// Returns whether the slice that starts at `base` was referenced before an earlier one had been uploaded.
     pub(super) fn was_referenced_early(&self, base: Offset) -> bool {
         self.referenced_early.contains(&base)

@@ -74,6 +74,11 @@ impl UploadProgress {
         self.fallback_from.is_some() && self.bypassed.is_none_or(|(end, _)| end != self.enqueued_end)
     }
 
+    /// Returns whether the partition is not in a fallback, and its newest records have not bypassed a slow bucket.
+    pub fn is_on_time(&self) -> bool {
+        !self.is_in_fallback() && self.bypassed != Some((self.enqueued_end, FallbackReason::UploadLate))
+    }
+
     /// Returns the reason of the last [`Self::bypass_to`], if `offset` precedes the end of its records.
     pub fn bypass_reason(&self, offset: Offset) -> Option<FallbackReason> {
         self.bypassed.filter(|(end, _)| offset < *end).map(|(_, reason)| reason)

@@ -290,7 +290,7 @@ impl WalIndex {
     }
 
     /// Iterates over the slices that end after `from`, in offset order. There may be gaps between them.
-    pub(super) fn slices_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
+    pub fn slices_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
         self.partitions.get(&key).into_iter().flat_map(move |partition| {
             let first = partition.count_slices(|slice| slice.next <= from);
             let exact = partition.slices.range(first..).map(|entry| entry.slice);

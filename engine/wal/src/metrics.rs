@@ -38,7 +38,7 @@ declare_metrics! {
         /// Size of uploaded WAL objects.
         pub object_sizes: Histogram = metric("sakia_wal_object_size_bytes").buckets(SIZE_BOUNDS),
         /// 1 while topics with `remote.wal.adaptive.enable` use the remote WAL, and 0 while direct replication is
-        /// cheaper.
+        /// cheaper or the bucket cannot keep up.
         pub adaptive_uploading: Gauge = metric("sakia_wal_adaptive_uploading"),
         /// Switches of adaptive topics between the remote WAL and direct replication.
         pub adaptive_switches: Counter = metric("sakia_wal_adaptive_switches_total"),

@@ -10,8 +10,11 @@
 //!
 //! An estimate can be wrong, and the load can drop at any time, so objects that lose money are paid from an
 //! *allowance*. Savings add to it, and so does one percent of the cost of direct replication. Uploads stop when it is
-//! used up. Under any load, adaptive topics therefore cost at most one percent more than direct replication, plus the
+//! used up. Adaptive topics therefore cost at most one percent more than direct replication, plus the
 //! last objects.
+//!
+//! That bound assumes that the bucket keeps up. Otherwise leaders *resend* uploaded records directly, and the allowance
+//! pays for those too. What it does not cover is forgiven, because one slow second would take minutes to repay.
 //!
 //! The caller supplies the time.
 
@@ -45,6 +48,10 @@ const ALLOWANCE_PUTS_MAX: f64 = 128.0;
 
 /// The longest backoff, in sampling periods. With 10 ms windows, it is 82 seconds.
 const BACKOFF_PERIODS_MAX: u32 = 512;
+
+/// Records are resent only seconds after their upload. A shorter trial than this therefore counts as a loss if any have
+/// been resent. The unit is the sampling period. With 10 ms windows, it is 10 seconds.
+const TRIAL_PERIODS_MIN: u64 = 64;
 
 #[derive(Clone, Debug)]
 pub struct AdaptiveConfig {
@@ -157,8 +164,15 @@ enum Mode {
         /// The samples of the periods for which shards may still report. There are at most three.
         samples: BTreeMap<u64, LoadSample>,
     },
-    /// Has the sums over the objects since the uploads started.
-    RemoteWal(CostComparison),
+    RemoteWal(Trial),
+}
+
+/// The uploads since they last started.
+#[derive(Clone, Copy, Default, Debug)]
+struct Trial {
+    first_period: u64,
+    costs: CostComparison,
+    has_resent: bool,
 }
 
 /// Decides how a broker replicates its adaptive topics. It starts with direct replication.
@@ -200,7 +214,7 @@ impl AdaptivePolicy {
         }
         let mut estimates = complete.iter().map(|sample| self.estimate(sample, put_interval));
         let estimate = estimates.rfind(|costs| costs.remote_wal < START_COST_RATIO * costs.direct)?;
-        self.mode = Mode::RemoteWal(CostComparison::default());
+        self.mode = Mode::RemoteWal(Trial { first_period: self.period_at(now), ..Trial::default() });
         Some(ModeSwitch::ToRemoteWal(estimate))
     }
 
@@ -210,24 +224,38 @@ impl AdaptivePolicy {
         // Records that were enqueued before the uploads stopped are charged too.
         let measured = self.config.measure(slices, relayed).unwrap_or_default();
         self.allowance = (self.allowance + measured.margin()).min(ALLOWANCE_PUTS_MAX * self.config.prices.puts(1));
-        let costs = match &mut self.mode {
+        match &mut self.mode {
             Mode::Direct { samples, .. } => {
                 samples.retain(|sampled, _| *sampled + 2 >= period);
                 samples.entry(period).or_insert(LoadSample { period, ..LoadSample::default() }).shared_objects += 1;
-                return None;
+                None
             }
-            Mode::RemoteWal(costs) => costs,
-        };
-        costs.remote_wal += measured.remote_wal;
-        costs.direct += measured.direct;
-        if self.allowance >= 0.0 {
-            return None;
+            Mode::RemoteWal(trial) => {
+                trial.costs.remote_wal += measured.remote_wal;
+                trial.costs.direct += measured.direct;
+                let trial = *trial;
+                (self.allowance < 0.0).then(|| self.stop_uploads(trial, period))
+            }
         }
-        let has_saved = costs.margin() > 0.0;
+    }
+
+    /// Takes the bytes that have crossed zones although they were uploaded.
+    pub fn on_resent(&mut self, cross_zone_bytes: u64, now: Duration) -> Option<ModeSwitch> {
+        let Mode::RemoteWal(trial) = &mut self.mode else { return None };
+        let price = self.config.prices.cross_zone(cross_zone_bytes);
+        trial.costs.remote_wal += price;
+        trial.has_resent = true;
+        let trial = *trial;
+        let is_covered = price <= self.allowance;
+        self.allowance = (self.allowance - price).max(0.0);
+        (!is_covered).then(|| self.stop_uploads(trial, self.period_at(now)))
+    }
+
+    fn stop_uploads(&mut self, Trial { first_period, costs, has_resent }: Trial, period: u64) -> ModeSwitch {
+        let has_saved = costs.margin() > 0.0 && (!has_resent || period >= first_period + TRIAL_PERIODS_MIN);
         self.backoff_periods = if has_saved { 1 } else { (self.backoff_periods * 2).min(BACKOFF_PERIODS_MAX) };
-        let switch = ModeSwitch::ToDirect(*costs);
         self.mode = Mode::Direct { first_period: period + u64::from(self.backoff_periods), samples: BTreeMap::new() };
-        Some(switch)
+        ModeSwitch::ToDirect(costs)
     }
 
     /// Stores a sample and returns the samples that are complete. A shard reports a period with its first record after
@@ -435,6 +463,38 @@ mod tests {
         broker.switches.clear();
         broker.run(500, INTERVAL, 700_000, 16_384);
         assert!(broker.switches[1] - broker.switches[0] < Duration::from_secs(1), "a saving resets the backoff");
+    }
+
+    #[test]
+    fn slow_second_costs_a_short_pause_and_a_bucket_that_stays_too_slow_is_tried_ever_more_rarely() {
+        let mut broker = Broker::new();
+        // Uploads for `windows`, resends a second of records, and returns the seconds until uploads resume.
+        let mut pause_after = |windows| {
+            broker.run(windows, INTERVAL, 1 << 20, 1 << 20);
+            assert_eq!(broker.policy.on_resent(1 << 20, broker.now), None, "savings pay for a few resent records");
+            assert!(matches!(broker.policy.on_resent(100 << 20, broker.now), Some(ModeSwitch::ToDirect(_))));
+            let stopped_at = broker.now;
+            while !broker.is_uploading() {
+                broker.run(1, INTERVAL, 1 << 20, 1 << 20);
+            }
+            (broker.now - stopped_at).as_secs()
+        };
+        assert_eq!([1200; 3].map(&mut pause_after), [0; 3]);
+        assert_eq!([200; 10].map(&mut pause_after), [0, 0, 1, 2, 5, 10, 20, 41, 82, 82]);
+        assert_eq!(pause_after(1200), 0);
+    }
+
+    #[test]
+    fn small_objects_that_end_a_trial_with_resent_records_do_not_reset_the_backoff() {
+        let mut broker = Broker::new();
+        for backoff_periods in [2, 4, 8] {
+            broker.run(200, INTERVAL, 1 << 20, 1 << 20);
+            assert_eq!(broker.policy.on_resent(7 << 20, broker.now), None);
+            while broker.is_uploading() {
+                broker.run(1, INTERVAL, 100, 100);
+            }
+            assert_eq!(broker.policy.backoff_periods, backoff_periods);
+        }
     }
 
     #[test]

@@ -26,6 +26,10 @@ pub struct BucketState {
     /// The number of replica fetch sessions that this broker has with leaders.
     pub(crate) fetch_sessions: Arc<AtomicUsize>,
     uploads_adaptive_topics: Arc<AtomicBool>,
+    /// The uploaded bytes of adaptive topics that have crossed zones as well, since the combiner last took them.
+    resent_bytes: Arc<AtomicU64>,
+    /// The time in nanoseconds until which a slow bucket is the reason if adaptive topics are not uploaded.
+    too_slow_until: Arc<AtomicU64>,
     /// The latest time in nanoseconds at which the sequenced stream certainly had no seal.
     unsealed_at: Arc<AtomicU64>,
 }
@@ -51,6 +55,22 @@ impl BucketState {
     /// Returns whether the remote WAL is currently the cheaper path for topics with `remote.wal.adaptive.enable`.
     pub(crate) fn uploads_adaptive_topics(&self) -> bool {
         self.uploads_adaptive_topics.load(Ordering::Relaxed)
+    }
+
+    pub fn set_too_slow_until(&self, until: Instant) {
+        self.too_slow_until.store(until.as_nanos(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_too_slow(&self, now: Duration) -> bool {
+        now < Duration::from_nanos(self.too_slow_until.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn add_resent_bytes(&self, bytes: u64) {
+        self.resent_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub fn take_resent_bytes(&self) -> u64 {
+        self.resent_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Records that the sequenced stream had no seal at this time, because it was new or the broker was unfenced.

@@ -246,6 +246,27 @@ fn adaptive_topic_switches_once_in_each_direction_of_a_ramp_and_never_costs_more
     assert_eq!(fixture.cluster.metric("sakia_wal_fallbacks_total", "adaptive"), 2);
 }
 
+#[test]
+fn adaptive_topic_stops_uploading_while_the_follower_gets_the_records_directly_anyway() {
+    let fixture = Fixture::new(1, &[ADAPTIVE, ("remote.wal.adaptive.priority", "cost")], paced(200));
+    fixture.measure(SECOND);
+    assert!(fixture.is_uploading());
+    // Uploads succeed, but only after `remote.wal.fallback.after.ms`.
+    fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = 1200 * MS);
+    fixture.measure(10 * SECOND);
+    let slow = fixture.measure(5 * SECOND);
+    assert!(slow.cost_ratio < 1.1, "{slow:?}");
+    assert!(fixture.cluster.poll_until(5 * SECOND, || !fixture.is_uploading()));
+    fixture.measure(SECOND);
+    assert_eq!(fixture.cluster.metric("sakia_wal_fallback_partitions", ""), 1, "the pause is reported as a fallback");
+    fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
+    assert!(fixture.cluster.poll_until(15 * SECOND, || fixture.is_uploading()));
+    fixture.measure(SECOND);
+    let recovered = fixture.measure(SECOND);
+    assert!(recovered.cost_ratio < 0.7, "{recovered:?}");
+    assert_eq!(fixture.cluster.metric("sakia_wal_fallback_partitions", ""), 0);
+}
+
 /// Like [`PIPELINED`], with a pause that keeps tests cheap. Directly, it still sends 160 KB per window and partition.
 const SATURATING: Load = Load { pause: MS, ..PIPELINED };
 

@@ -13,6 +13,10 @@ use tracing::info;
 
 use super::context::CombinerContext;
 
+/// How long direct replication is reported as a fallback after resent records have stopped the uploads. With the
+/// default upload interval, this outlasts the longest backoff.
+const TOO_SLOW_PERIOD: Duration = Duration::from_mins(2);
+
 /// Decides whether the topics with `remote.wal.adaptive.enable` that this broker leads or relays are uploaded.
 pub(super) struct AdaptiveReplication {
     context: Rc<CombinerContext>,
@@ -33,14 +37,27 @@ impl AdaptiveReplication {
 
     /// Takes a shard's sample. `put_interval` is the interval between PUTs that the rate limit enforces.
     pub fn on_sample(&self, sample: LoadSample, put_interval: Duration) {
-        self.apply(self.policy.borrow_mut().on_sample(sample, put_interval, now().as_duration()));
+        self.charge_resent_bytes();
+        self.apply(self.policy.borrow_mut().on_sample(sample, put_interval, now().as_duration()), "estimated cost");
     }
 
     pub fn on_object(&self, plan: &FrozenPlan, relayed: RelayedLoad) {
-        self.apply(self.policy.borrow_mut().on_object(&plan.slices, relayed, now().as_duration()));
+        self.apply(self.policy.borrow_mut().on_object(&plan.slices, relayed, now().as_duration()), "measured cost");
+        self.charge_resent_bytes();
     }
 
-    fn apply(&self, switch: Option<ModeSwitch>) {
+    fn charge_resent_bytes(&self) {
+        let bytes = self.context.bucket_state.take_resent_bytes();
+        if bytes > 0 {
+            let switch = self.policy.borrow_mut().on_resent(bytes, now().as_duration());
+            if switch.is_some() {
+                self.context.bucket_state.set_too_slow_until(now() + TOO_SLOW_PERIOD);
+            }
+            self.apply(switch, "uploaded records had to be sent directly too");
+        }
+    }
+
+    fn apply(&self, switch: Option<ModeSwitch>, reason: &str) {
         let (is_uploading, path, costs) = match switch {
             None => return,
             Some(ModeSwitch::ToRemoteWal(costs)) => (true, "the remote WAL", costs),
@@ -48,7 +65,7 @@ impl AdaptiveReplication {
         };
         if let Some(occurrences) = self.switch_log.record_for(path, 1, now().as_duration()) {
             let cost_ratio = format!("{:.2}", costs.remote_wal / costs.direct);
-            info!(%cost_ratio, occurrences, "adaptive topics switched to {path}");
+            info!(reason, %cost_ratio, occurrences, "adaptive topics switched to {path}");
         }
         self.context.bucket_state.set_uploads_adaptive_topics(is_uploading);
         self.context.metrics.adaptive_uploading.set(i64::from(is_uploading));

@@ -17,7 +17,7 @@ use sakia_replication::read_ahead::{MissingObjects, ReadAheadLimit};
 use sakia_replication::truncation::EpochEndOffset;
 use sakia_replication::{
     DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, IndexedSlice, LeaderLog,
-    ReplicaFetch, ReplicaFetchError, ResponseBudget,
+    ReplicaFetch, ReplicaFetchError, ResponseBudget, UploadProgress,
 };
 use usize_cast::FromUsize;
 
@@ -151,7 +151,7 @@ impl Leader {
             FetchPlan::Empty { .. }
                 if fetch.wants == FetchPreference::References
                     && fetch.fetch_offset >= self.state.written_offset()
-                    && self.wal.uses_bucket() =>
+                    && self.wal.upload.as_ref().is_some_and(UploadProgress::is_on_time) =>
             {
                 self.wal.direct_replication.on_caught_up(params.broker);
             }
@@ -237,6 +237,10 @@ impl Leader {
             replica.metrics.reassignment.bytes_out.add(u64::from_usize(records.len()));
         }
         self.wal.on_records_sent(replica, params.broker, from, reason);
+        // Uploads are not to blame for the records that a replica has missed, or that compaction has changed.
+        if reason != FallbackReason::Compacted && self.state.isr().contains(&params.broker) {
+            self.wal.charge_resent_slices(replica, self.state.progress(params.broker), from..records.next);
+        }
         self.on_sent(params, records.next, DeliveryMode::Direct);
     }
 

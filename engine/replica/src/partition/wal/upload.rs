@@ -3,14 +3,16 @@
 //! This file covers best-effort uploads, which only serve replication. `object_ack` covers uploads that acknowledge
 //! writes.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use sakia_config::internal_topics::is_internal;
 use sakia_log::LeasedBatches;
 use sakia_metadata::image::WalAck;
+use sakia_protocol::ids::Offset;
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::wal::pack::ReadyRange;
-use sakia_replication::{FallbackReason, IndexedSlice, LeaderState, UploadProgress};
+use sakia_replication::{FallbackReason, FollowerProgress, IndexedSlice, LeaderState, UploadProgress};
 use usize_cast::FromUsize;
 
 use super::LeaderWal;
@@ -43,9 +45,9 @@ pub(super) fn begin_uploads(replica: &LocalReplica) -> UploadProgress {
     UploadProgress::new(replica.log.log_end_offset(), replica.context.config.wal.fallback_after)
 }
 
-/// Returns the number of followers for which an upload saves cross-zone traffic.
-fn cross_zone_followers(state: &LeaderState, replica: &LocalReplica) -> usize {
-    let readers = state.followers().iter().filter(|follower| follower.accepts_references());
+/// Returns the number of `followers` for which an upload saves cross-zone traffic.
+fn count_cross_zone<'a>(followers: impl IntoIterator<Item = &'a FollowerProgress>, replica: &LocalReplica) -> usize {
+    let readers = followers.into_iter().filter(|follower| follower.accepts_references());
     replica.context.metadata.count_possibly_in_other_zone(readers.map(|follower| follower.broker))
 }
 
@@ -153,15 +155,17 @@ impl LeaderWal {
                 }
                 ReplicationPath::Bypassed => {
                     upload.bypass_to(lease.next, FallbackReason::LimitedProducer);
-                    let cross_zone = cross_zone_followers(state, replica);
+                    let cross_zone = count_cross_zone(state.followers(), replica);
                     context.metrics.bypassed_bytes.add(u64::from_usize(bytes));
                     context.metrics.bypassed_cross_zone_bytes.add(u64::from_usize(bytes * cross_zone));
                 }
                 ReplicationPath::Direct => {
-                    upload.bypass_to(lease.next, FallbackReason::Adaptive);
+                    let is_too_slow = context.uploads.bucket.is_too_slow(clock());
+                    let reason = if is_too_slow { FallbackReason::UploadLate } else { FallbackReason::Adaptive };
+                    upload.bypass_to(lease.next, reason);
                     let interval = context.metadata.broker_config().current().wal.upload_interval;
                     let followers = state.followers().len();
-                    let cross_zone = cross_zone_followers(state, replica);
+                    let cross_zone = count_cross_zone(state.followers(), replica);
                     context.uploads.record_direct_load(LoadSample::new(
                         bytes,
                         followers,
@@ -198,7 +202,7 @@ impl LeaderWal {
             bytes: lease.bytes,
             compression: replica.config().wal_compression,
             followers: state.followers().iter().map(|follower| follower.broker).collect(),
-            cross_zone_followers: self.is_adaptive(replica).then(|| cross_zone_followers(state, replica)),
+            cross_zone_followers: self.is_adaptive(replica).then(|| count_cross_zone(state.followers(), replica)),
             shard: replica.context.shard_id.index(),
             offered_at: clock(),
         }
@@ -223,10 +227,40 @@ impl LeaderWal {
         if let Some(upload) = &mut self.upload {
             upload.on_published(slice.base, slice.next);
         }
+        // No follower can have a reference to the slice yet.
+        let served = state.followers().iter().filter(|follower| follower.delivered_end() >= Some(slice.next));
+        self.charge_resent_bytes(replica, served, u64::from(slice.raw_length));
         if slice.object.is_sequenced() {
             self.on_sequenced_slice_durable(state, replica, &slice);
         }
         replica.wake_replica_fetches();
+    }
+
+    /// Charges the uploaded slices that end within `offsets`, which `follower` is sent directly.
+    pub(in crate::partition) fn charge_resent_slices(
+        &self,
+        replica: &LocalReplica,
+        follower: Option<&FollowerProgress>,
+        offsets: Range<Offset>,
+    ) {
+        if self.upload.is_some() {
+            let index = replica.context.wal_index.borrow();
+            let slices = index.slices_from(replica.key, offsets.start).take_while(|slice| slice.next <= offsets.end);
+            self.charge_resent_bytes(replica, follower, slices.map(|slice| u64::from(slice.raw_length)).sum());
+        }
+    }
+
+    /// Tells adaptive replication that the upload of `bytes` has saved nothing for `followers`.
+    fn charge_resent_bytes<'a>(
+        &self,
+        replica: &LocalReplica,
+        followers: impl IntoIterator<Item = &'a FollowerProgress>,
+        bytes: u64,
+    ) {
+        let resent_bytes = bytes * u64::from_usize(count_cross_zone(followers, replica));
+        if resent_bytes > 0 && self.is_adaptive(replica) {
+            replica.context.uploads.bucket.add_resent_bytes(resent_bytes);
+        }
     }
 
     /// Handles a range that will not be uploaded. Followers receive its records directly (R12).
