@@ -223,9 +223,13 @@ impl Drop for PendingUpload {
 }
 
 fn rename(object: &PendingUpload, path: &Path) -> io::Result<Entry> {
-    let parent = path.parent().expect("object file has a parent directory");
-    fs::create_dir_all(parent)?;
-    fs::rename(&object.path, path)?;
+    match fs::rename(&object.path, path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            fs::create_dir_all(path.parent().expect("object file has a parent directory"))?;
+            fs::rename(&object.path, path)?;
+        }
+        renamed => renamed?,
+    }
     let metadata = object.file.metadata()?;
     assert_eq!(metadata.len(), object.length, "file length must match the bytes written");
     Ok(Entry { length: object.length, modified: metadata.modified()? })

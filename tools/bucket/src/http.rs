@@ -5,6 +5,7 @@
 //!
 //! Every S3 request that gets a response is counted exactly once, before the response is sent.
 
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -13,12 +14,16 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap};
 use hyper::{Method, Request, Response, StatusCode};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+};
 use s3s::Body;
 use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use sakia_remote::cost::Verb as StoreVerb;
 use sakia_remote::profile::{RequestGate, RoutineError, StoreProfile};
 use serde_json::{Value, json};
+use tokio::net::unix::pipe;
 use tokio::time::Instant;
 use tokio_rustls::rustls::ServerConfig;
 
@@ -203,17 +208,22 @@ async fn reject(request: Request<Incoming>, error: RoutineError) -> Response<Bod
     }
 }
 
-/// Tokio's timers are up to 2 ms late, which would add a quarter to the default latencies. A short wait therefore
-/// sleeps on a thread.
+/// Waits on a timer of the kernel. Tokio's timers are up to 2 ms late, which would add a quarter to the default
+/// latencies, so they serve only if the process has no descriptor left.
 async fn sleep_until(deadline: Instant) {
-    const PRECISE_WAIT_MAX: Duration = Duration::from_millis(20);
-    let remaining = move || deadline.saturating_duration_since(Instant::now());
-    if remaining() > PRECISE_WAIT_MAX {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    // A timer that is set to zero never expires.
+    if !remaining.is_zero() && sleep_precisely(remaining).await.is_err() {
         tokio::time::sleep_until(deadline).await;
-    } else if !remaining().is_zero() {
-        // This fails only while the server is stopping.
-        let _ = tokio::task::spawn_blocking(move || std::thread::sleep(remaining())).await;
     }
+}
+
+async fn sleep_precisely(duration: Duration) -> io::Result<()> {
+    let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
+    let it_value = Timespec::try_from(duration).map_err(io::Error::other)?;
+    timerfd_settime(&timer, TimerfdTimerFlags::empty(), &Itimerspec { it_interval: Timespec::default(), it_value })?;
+    // A timer becomes readable like a pipe, which Tokio can register without unsafe code.
+    pipe::Receiver::from_owned_fd_unchecked(timer)?.readable().await
 }
 
 /// Returns the object size of a PUT. For a chunk-signed upload, this is the decoded length.

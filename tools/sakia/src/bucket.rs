@@ -14,7 +14,7 @@ use sakia_io::user_file;
 use sakia_network::tls::read_tls_inputs_blocking;
 use sakia_remote::profile::StoreProfile;
 use sakia_security::config::{StoreSource, TlsConfig};
-use sakia_security::tls::server_config;
+use sakia_security::tls::{StoreError, TlsConfigError, server_config};
 
 use crate::logging;
 
@@ -76,7 +76,7 @@ pub(crate) struct BucketArgs {
     /// Port to listen on
     #[arg(long, default_value_t = 9000)]
     port: u16,
-    /// Serve HTTPS with the private key and the certificate chain in this PEM file
+    /// Serve HTTPS with the unencrypted private key and the certificate chain in this PEM file
     #[arg(long, value_name = "FILE")]
     keystore: Option<PathBuf>,
     #[command(flatten)]
@@ -107,7 +107,7 @@ pub(crate) fn run(args: &BucketArgs) -> Result<(), CliError> {
     if let Some(path) = args.keystore.clone() {
         let tls = TlsConfig { keystore: Some(StoreSource::File { path, password: None }), ..TlsConfig::default() };
         let server = read_tls_inputs_blocking(&tls).and_then(|inputs| server_config(&tls, &inputs));
-        config.tls = Some(Arc::new(server.map_err(CliError::invalid)?));
+        config.tls = Some(Arc::new(server.map_err(keystore_error)?));
     }
     let (stop_sender, stop) = mpsc::channel();
     stop::on_signal(stop_sender.clone(), || ()).map_err(CliError::failed)?;
@@ -118,4 +118,17 @@ pub(crate) fn run(args: &BucketArgs) -> Result<(), CliError> {
     let _ = stop.recv();
     drop(bucket);
     Ok(())
+}
+
+/// Replaces the advice to check a broker's password settings, which this command does not have.
+fn keystore_error(error: TlsConfigError) -> CliError {
+    match error {
+        TlsConfigError::Store {
+            name,
+            source: StoreError::WrongStorePassword | StoreError::WrongKeyPassword | StoreError::Undecryptable(_),
+        } => CliError::invalid(format!(
+            "cannot use {name}: it needs a password; pass a PEM file with an unencrypted key"
+        )),
+        other => CliError::invalid(other),
+    }
 }

@@ -36,9 +36,12 @@ fn unusable_keystore_is_named_before_the_bucket_starts() {
     let dir = test_dir("bucket-keystore");
     let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     std::fs::write(dir.join("no-key.pem"), generated.cert.pem()).unwrap();
-    for file in ["no-key.pem", "missing.pem"] {
+    let encrypted_key = generated.signing_key.serialize_pem().replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
+    std::fs::write(dir.join("encrypted.pem"), encrypted_key + &generated.cert.pem()).unwrap();
+    for file in ["no-key.pem", "missing.pem", "encrypted.pem"] {
         let output = sakia(&["bucket", "--data=data", "--port=0", "--keystore", file]).current_dir(&dir).output();
-        assert!(rejection_message(&output.unwrap()).contains(file));
+        let message = rejection_message(&output.unwrap());
+        assert!(message.contains(file) && !message.contains("ssl."), "{message}");
         assert!(!dir.join("data").exists());
     }
 }
