@@ -81,13 +81,13 @@ def assert_efficient_remote_wal(cluster, topic):
     Objects combine several partitions, each is read about once, no record goes directly from leader to follower, and
     the brokers count the same requests as the bucket.
     """
-    samples = []
     started = time.monotonic()
 
     def stable_counts():
-        # Brokers publish their request counts five times per second, so ten equal samples include an update.
-        samples.append(_request_counts(cluster))
-        return samples[-10:] == samples[-1:] * 10 and samples[-1]
+        # Brokers publish their request counts five times per second, so the pause includes an update.
+        first = _request_counts(cluster)
+        time.sleep(0.4)
+        return first == _request_counts(cluster) and first
 
     before = wait_for("the request counts to stabilize", stable_counts, 20)
     yield
