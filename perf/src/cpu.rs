@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use sakia_bench::cpu_time::{ProcessTimes, ThreadTimes};
@@ -18,21 +18,22 @@ pub(crate) fn process_seconds(pid: u32) -> f64 {
 
 /// Returns the CPU seconds of those threads of a process whose name starts with one of `prefixes`.
 pub(crate) fn thread_seconds(pid: u32, prefixes: &[&str]) -> f64 {
-    let seconds = list_dir(format!("/proc/{pid}/task").as_ref()).filter_map(|task| {
-        let name = fs::read_to_string(task.join("comm")).ok()?;
-        prefixes.iter().any(|prefix| name.starts_with(prefix)).then(|| task_seconds(&task))
-    });
-    seconds.sum()
+    read_threads(pid, |name| prefixes.iter().any(|prefix| name.starts_with(prefix))).values().sum()
 }
 
 /// Returns the CPU seconds of each thread of a process, by its directory in `/proc`. It leaves out the kernel's
 /// io_uring workers, which may run on any core, and the thread that maps new memory, whose work ends.
 pub(crate) fn seconds_by_thread(pid: u32) -> BTreeMap<PathBuf, f64> {
-    let is_counted = |task: &PathBuf| {
-        fs::read_to_string(task.join("comm")).is_ok_and(|name| !name.starts_with("iou-") && name.trim() != "prefault")
-    };
-    let tasks = list_dir(format!("/proc/{pid}/task").as_ref()).filter(is_counted);
-    tasks.map(|task| (task.clone(), task_seconds(&task))).collect()
+    read_threads(pid, |name| !name.starts_with("iou-") && name != "prefault")
+}
+
+fn read_threads(pid: u32, is_counted: impl Fn(&str) -> bool) -> BTreeMap<PathBuf, f64> {
+    let threads = list_dir(format!("/proc/{pid}/task").as_ref()).filter_map(|task| {
+        let name = fs::read_to_string(task.join("comm")).ok()?;
+        let seconds = ThreadTimes::read(&task).unwrap_or_default().running.as_secs_f64();
+        is_counted(name.trim()).then_some((task, seconds))
+    });
+    threads.collect()
 }
 
 /// Returns the number of cores that a process could have used between two results of [`seconds_by_thread`]: its CPU
@@ -40,11 +41,6 @@ pub(crate) fn seconds_by_thread(pid: u32) -> BTreeMap<PathBuf, f64> {
 pub(crate) fn usable_cores(before: &BTreeMap<PathBuf, f64>, after: &BTreeMap<PathBuf, f64>) -> f64 {
     let used = || after.iter().map(|(task, seconds)| seconds - before.get(task).unwrap_or(&0.0));
     used().sum::<f64>() / used().fold(0.0, f64::max)
-}
-
-/// Returns the CPU seconds of the thread with this directory in `/proc`.
-fn task_seconds(task: &Path) -> f64 {
-    ThreadTimes::read(task).unwrap_or_default().running.as_secs_f64()
 }
 
 /// The CPUs that this process may use, as lists for `taskset`.

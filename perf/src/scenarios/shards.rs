@@ -11,7 +11,7 @@ use crate::cpu::{CpuSets, pin_this_process, seconds_by_thread, usable_cores};
 use crate::options::Options;
 use crate::results::Target::{AtLeast, AtMost};
 use crate::results::{mb_per_cpu_second, mb_per_second, median_by, print_run};
-use crate::runner::{measure, producer, take_turns, use_json_events, workload};
+use crate::runner::{PRODUCTION_GROUPS, measure, measure_with_groups, producer, take_turns, use_json_events, workload};
 
 /// The name of each workload file, and its title in the results. The rates are fixed, so both brokers do the same work.
 const SHARD_WORKLOADS: &[(&str, &str)] =
@@ -46,8 +46,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     Ok(runs)
 }
 
-/// Runs the production workload on more shards than the machine may have cores. A host with a core for each thread
-/// would saturate when its busiest thread does, so the result bounds the speed-up. It says nothing about contention.
+/// Runs an even load on more shards than the machine may have cores. A host with a core for each thread would saturate
+/// when its busiest thread does, so the result bounds the speed-up. It says nothing about contention.
 fn measure_usable_cores(shards: u8, options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let configs = [format!("shards={shards}"), format!("remote.wal.store.threads={}", shards / 4)];
     let spec = ClusterSpec::production(Product::Sakia, &configs.each_ref().map(String::as_str));
@@ -63,7 +63,8 @@ fn measure_usable_cores(shards: u8, options: &Options) -> Result<Vec<RunResult>,
         let topic = cluster.create_topic_for(&load, topic_configs)?;
         cluster.settle()?;
         let before = threads(&cluster);
-        let run = measure(&mut cluster, &format!("Usable cores, {path} / shards={shards}"), &load, &topic)?;
+        let label = format!("Usable cores, {path} / shards={shards}");
+        let run = measure_with_groups(&mut cluster, &label, &load, &topic, PRODUCTION_GROUPS)?;
         let cores = before.iter().zip(threads(&cluster)).map(|(before, after)| usable_cores(before, &after));
         print_run(&run);
         AtLeast(f64::from(shards) * 4.0 / 5.0).print(
