@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use sakia_bench::error::BenchError;
 use sakia_bench::workload::{TopicSpec, Workload};
-use sakia_client::{ClusterClient, NewTopic, check};
+use sakia_client::{ClientError, ClusterClient, NewTopic, check};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
@@ -48,12 +49,12 @@ impl Cluster {
             configs: configs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
         };
         let topic = Topic { name, spec };
-        self.client()?.create_topic(&NewTopic {
+        ignore_timeout(self.client()?.create_topic(&NewTopic {
             name: topic.name.clone(),
             partitions: Some(partitions.into()),
             replication_factor: Some(replicas.into()),
             configs: topic.spec.configs.clone().into_iter().collect(),
-        })?;
+        }))?;
         let mut client = ClusterClient::connect(&self.bootstrap(), Duration::ZERO)?;
         wait_until("the topic's replicas exist", || {
             let has_dirs = self.replica_dirs(&topic.name).len() == usize::from(partitions) * self.brokers.len();
@@ -77,7 +78,7 @@ impl Cluster {
 
     /// Deletes a topic, and waits until its disk space is free.
     pub(crate) fn delete_topic(&self, topic: &Topic) -> Result<(), BenchError> {
-        self.client()?.delete_topics(&topic.spec.names)?;
+        ignore_timeout(self.client()?.delete_topics(&topic.spec.names))?;
         wait_until("the topic's directories are deleted", || Ok(self.replica_dirs(&topic.name).is_empty()))
     }
 
@@ -120,5 +121,14 @@ impl Cluster {
         let prefix = format!("{topic}-");
         let dirs = self.brokers.iter().flat_map(|broker| list_dir(&broker.log_dir));
         dirs.filter(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix))).collect()
+    }
+}
+
+/// Accepts a timeout, for a caller that then waits for the request's effect. The controller shares its disk with the
+/// brokers, so its sync can take many seconds after a run.
+fn ignore_timeout<T>(result: Result<T, ClientError>) -> Result<(), ClientError> {
+    match result {
+        Err(error) if error.code() != Some(ErrorCode::RequestTimedOut) => Err(error),
+        _ => Ok(()),
     }
 }
