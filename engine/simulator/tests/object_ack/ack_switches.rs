@@ -94,8 +94,10 @@ fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
         cluster.start_broker(preferred);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         write(&cluster, &history, &tp, "w1", Acks::Leader);
-        cluster.brokers[preferred].machine.disk().slow(Duration::from_millis(400));
-        // The replica must lag, but still be in the ISR.
+        let disk = cluster.brokers[preferred].machine.disk();
+        // The replica must still be in the ISR, but lag too much for the transfer to drain. A drain would time out and
+        // let the switch complete before the outage.
+        disk.slow(Duration::from_millis(1200));
         cluster.world.run_for(SECOND);
         let elected = cluster.with_client("electing", async move |kafka| kafka.elect_preferred().await);
         let mut results = elected.expect("request should complete").into_iter();
@@ -106,6 +108,7 @@ fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
         switch_to_object_acks(&cluster);
         cluster.world.run_for(2 * SECOND);
         cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
+        disk.slow(Duration::from_millis(400));
         let committed = committed_each_second(&cluster, &history, &tp, 10);
         // The slow disk alone can cause a second without any acknowledgement.
         let progress = committed[2..].windows(3).all(|seconds| seconds.iter().sum::<usize>() > 0);
