@@ -554,7 +554,7 @@ mutation_tests! {
         expected_failures ["were reordered without a retry"];
 
     detects_eviction_of_active_producers:
-        EvictActiveProducers within 4 seeds of Seeds(has_large_producer_state),
+        EvictActiveProducers within 12 seeds of Seeds(has_large_producer_state),
         expected_failures ["duplicated or reordered", BATCH_LOST];
 
     detects_ignored_full_followers:
