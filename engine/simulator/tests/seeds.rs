@@ -59,7 +59,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// seed 2654408733, a check falls between the deletion of a partly backfilled log and that of its marker. In
 /// seed 2839792627, a cluster that was stopped for a copy of its volumes needs more than two seconds to start again. In
 /// seed 1155555428, deletions are slow while a new leader resets its log with the snapshot of many producers. In
-/// seed 3717424715, the ISR shrinks while the records of an overfilled partition are read back.
+/// seed 3717424715, the ISR shrinks while the records of an overfilled partition are read back. In
+/// seed 552038163, a broker boots with a full disk.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -79,6 +80,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     900_957,
     903_243,
     15_828_599,
+    552_038_163,
     749_167_017,
     749_167_046,
     1_021_651_695,
