@@ -625,23 +625,11 @@ impl Node {
         self.boots += 1;
         self.is_booted = true;
         let text = format!("{:08x}-0000-4000-8000-{:012x}\n", self.id, self.boots);
-        let write = || {
-            let text = text.clone();
-            let written = world.block_on(&self.machine, Duration::from_secs(10), async move {
-                fs::create_dir_all("/proc/sys/kernel/random".as_ref()).await?;
-                fs::replace_file("/proc/sys/kernel/random/boot_id".as_ref(), text.into_bytes()).await
-            });
-            written.expect("disk operation timed out")
-        };
-        let mut written = write();
-        if written.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull) {
-            // A real `/proc` needs no space. The disk is full again before the process starts.
-            let disk = self.machine.disk();
-            disk.set_capacity(u64::MAX);
-            written = write();
-            disk.set_capacity(disk.used_bytes());
-        }
-        written.expect("disk operation should succeed");
+        let written = world.block_on(&self.machine, Duration::from_secs(10), async move {
+            fs::create_dir_all("/proc/sys/kernel/random".as_ref()).await?;
+            fs::replace_file("/proc/sys/kernel/random/boot_id".as_ref(), text.into_bytes()).await
+        });
+        written.expect("disk operation timed out").expect("disk operation should succeed");
     }
 
     fn crash(&mut self, crash: Crash) {

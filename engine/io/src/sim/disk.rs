@@ -232,8 +232,11 @@ impl Disk {
         Ok(())
     }
 
-    /// Fails with `ENOSPC` if the file cannot grow to `len` bytes.
+    /// Fails with `ENOSPC` if the file cannot grow to `len` bytes. As on Linux, a full disk does not affect `/proc`.
     fn check_space(&self, node: Inode, len: u64) -> io::Result<()> {
+        if self.paths.get(&node).is_some_and(|path| path.starts_with("/proc/")) {
+            return Ok(());
+        }
         let growth = len.saturating_sub(self.bytes_used_by(node));
         match self.capacity_bytes {
             Some(capacity) if growth > 0 && self.used_bytes() + growth > capacity => Err(os_error(libc::ENOSPC)),
