@@ -13,6 +13,22 @@ use crate::ids::TopicId;
 /// The maximum length of a topic name. As in Kafka, it keeps the name of a partition directory within 255 bytes.
 pub const TOPIC_NAME_LEN_MAX: usize = 249;
 
+/// Validates a topic name against Kafka's rules.
+///
+/// # Errors
+/// The rule that the name violates.
+pub fn check_topic_name(name: &str) -> Result<(), &'static str> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let reason = match name {
+        "" => "it is empty",
+        "." | ".." => "it is '.' or '..'",
+        _ if name.len() > TOPIC_NAME_LEN_MAX => "it is longer than 249 characters",
+        _ if !name.chars().all(allowed) => "it contains characters other than ASCII letters, digits, '.', '_' and '-'",
+        _ => return Ok(()),
+    };
+    Err(reason)
+}
+
 /// A borrowed topic name or a topic ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TopicRef<'a> {

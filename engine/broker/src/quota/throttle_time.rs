@@ -28,6 +28,11 @@ fn position_in_body(api_key: ApiKey, version: i16) -> Option<usize> {
         | ApiKey::DescribeQuorum
         | ApiKey::SaslHandshake
         | ApiKey::SaslAuthenticate
+        | ApiKey::InitializeShareGroupState
+        | ApiKey::ReadShareGroupState
+        | ApiKey::WriteShareGroupState
+        | ApiKey::DeleteShareGroupState
+        | ApiKey::ReadShareGroupStateSummary
         | ApiKey::Envelope => return None,
         key if key.is_private() => return None,
         ApiKey::OffsetDelete => return Some(size_of::<i16>()),

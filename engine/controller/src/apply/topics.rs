@@ -10,7 +10,7 @@ use sakia_metadata::event::{Event, PartitionsAdded, TopicCreated, TopicDeleted};
 use sakia_metadata::image::{BrokerImage, Configs, Image, PartitionImage, TopicImage, WalAck};
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::BrokerId;
-use sakia_protocol::topic_ref::TOPIC_NAME_LEN_MAX;
+use sakia_protocol::topic_ref;
 
 use super::check_limit;
 use crate::command::{CreatePartitions, CreateTopic, DeleteTopic};
@@ -68,15 +68,7 @@ pub(super) fn add_partitions(image: &Image, command: &CreatePartitions) -> Resul
 /// # Errors
 /// [`CommandError::InvalidTopic`] with the rule that the name violates.
 pub fn check_topic_name(name: &str) -> Result<(), CommandError> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let reason = match name {
-        "" => "it is empty",
-        "." | ".." => "it is '.' or '..'",
-        _ if name.len() > TOPIC_NAME_LEN_MAX => "it is longer than 249 characters",
-        _ if !name.chars().all(allowed) => "it contains characters other than ASCII letters, digits, '.', '_' and '-'",
-        _ => return Ok(()),
-    };
-    Err(CommandError::InvalidTopic { reason })
+    topic_ref::check_topic_name(name).map_err(|reason| CommandError::InvalidTopic { reason })
 }
 
 pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {

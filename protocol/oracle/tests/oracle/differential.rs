@@ -17,7 +17,7 @@ const SEED: u64 = 0x5a61_6b69;
 const MESSAGES_PER_VERSION: usize = 200;
 
 /// The versions that `kafka-protocol` does not support: those not final in Kafka 4.1, and Sakia-specific APIs.
-const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 20] = [
+const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 29] = [
     (ApiKey::ListOffsets, 11),
     (ApiKey::OffsetCommit, 10),
     (ApiKey::OffsetFetch, 10),
@@ -26,7 +26,16 @@ const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 20] = [
     (ApiKey::TxnOffsetCommit, 6),
     (ApiKey::DeleteGroups, 3),
     (ApiKey::DescribeLogDirs, 5),
+    (ApiKey::ShareFetch, 2),
+    (ApiKey::ShareAcknowledge, 2),
     (ApiKey::AddRaftVoter, 1),
+    (ApiKey::WriteShareGroupState, 1),
+    (ApiKey::ReadShareGroupStateSummary, 1),
+    (ApiKey::StreamsGroupHeartbeat, 0),
+    (ApiKey::StreamsGroupHeartbeat, 1),
+    (ApiKey::StreamsGroupDescribe, 0),
+    (ApiKey::StreamsGroupDescribe, 1),
+    (ApiKey::DescribeShareGroupOffsets, 1),
     (ApiKey::MetadataStream, 0),
     (ApiKey::OpenWalEpoch, 0),
     (ApiKey::StreamFloor, 0),
