@@ -1,6 +1,7 @@
 //! Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe (KIP-848) by routing them to the group's coordinator.
 
 use sakia_coordinator::group::consumer::validate_heartbeat;
+use sakia_coordinator::group::modern::Rejection;
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_metadata::acl::ResourceType;
 use sakia_network::connection::Request;
@@ -30,7 +31,10 @@ pub(super) async fn heartbeat(
     let validate = move || validate_heartbeat(&body, version).map(|()| body);
     let body = match request.run_sized(validate).await {
         Ok(body) => body,
-        Err(rejection) => return rejection.into_heartbeat_response(),
+        Err(Rejection { code, message }) => {
+            let error_message = Some(message);
+            return ConsumerGroupHeartbeatResponse { error_code: code.code(), error_message, ..Default::default() };
+        }
     };
     match call_coordinator(context, request, GroupRequestBody::ConsumerHeartbeat(body)).await {
         GroupResponse::ConsumerHeartbeat(response) => response,

@@ -3,8 +3,8 @@
 //! The requests are JoinGroup, SyncGroup, Heartbeat, LeaveGroup, DescribeGroups, ListGroups and DeleteGroups.
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_coordinator::group::consumer::metadata::ClientPrincipal;
 use sakia_coordinator::group::limits::GROUP_ID_BYTES_MAX;
+use sakia_coordinator::group::metadata::ClientPrincipal;
 use sakia_coordinator::group::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
 use sakia_io::{maybe_yield, oneshot, random_bytes};
 use sakia_metadata::acl::ResourceType;

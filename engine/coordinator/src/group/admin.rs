@@ -65,6 +65,9 @@ impl GroupCoordinator {
             return Effects::respond(ticket, body.error_response(ErrorCode::GroupIdNotFound));
         };
         match body {
+            GroupRequestBody::DeleteOffsets(_) if !group.membership.has_offsets() => {
+                Effects::respond(ticket, body.error_response(ErrorCode::GroupIdNotFound))
+            }
             GroupRequestBody::DeleteOffsets(_)
                 if group.classic().is_some_and(ClassicGroup::has_non_consumer_members) =>
             {
@@ -150,8 +153,9 @@ impl GroupCoordinator {
             // Skip offsets with a commit in flight, because their tombstones would follow that commit in the log.
             removed.retain(|(topic, partition)| !in_flight.contains(&(group_id.clone(), topic.clone(), *partition)));
             let mut records = remove_offsets(group, &group_id, removed);
-            let is_unused =
-                group.membership.is_empty() && group.offsets.is_empty() && !self.pending.has_group(&group_id);
+            // The progress of a share group is not in its offsets, so the group never expires.
+            let has_no_progress = group.membership.has_offsets() && group.offsets.is_empty();
+            let is_unused = has_no_progress && group.membership.is_empty() && !self.pending.has_group(&group_id);
             if is_unused {
                 records.extend(group.membership.tombstones(&group_id));
             }

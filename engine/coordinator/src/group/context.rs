@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use sakia_protocol::ids::Uuid;
 
-use super::consumer::dispatch::ConsumerCompletion;
-use super::consumer::metadata::TopicCatalog;
+use super::dispatch::ModernCompletion;
+use super::metadata::TopicCatalog;
 use super::offsets::PendingCommit;
 use super::records::GroupRecord;
 use super::request::{Append, Effects, GroupConfig, GroupRequestBody, GroupResponse};
@@ -25,8 +25,8 @@ pub(super) enum AppendCompletion {
     Delete { ticket: Ticket, response: GroupResponse, request: Box<GroupRequestBody> },
     /// Ends a deletion that the coordinator started itself. A failure causes no reload, which would only repeat it.
     Tombstones,
-    /// Continues the requests that wait for a consumer group.
-    Consumer(ConsumerCompletion),
+    /// Continues the requests that wait for a modern group.
+    Modern(ModernCompletion),
     /// No request is waiting for the append.
     Nothing,
 }

@@ -15,16 +15,20 @@ use sakia_protocol::transaction::TxnMarker;
 
 use super::classic::ClassicGroup;
 use super::classic::join::JoinAttempt;
-use super::consumer::ConsumerEvent;
-use super::consumer::dispatch::Barrier;
-use super::consumer::loading::ReplayedGroups;
-use super::consumer::metadata::{MetadataSource, TopicCatalog};
+use super::consumer::Consumer;
 use super::context::{AppendCompletion, GroupContext, PendingAppends};
 use super::cost;
-use super::membership::{CommitApi, GROUP_BYTES, Group, Membership};
+use super::dispatch::Barrier;
+use super::membership::{CommitApi, GROUP_BYTES, Group, Membership, MembershipVariant, by_protocol};
+use super::metadata::{MetadataSource, TopicCatalog};
+use super::modern::loading::ReplayedGroups;
 use super::offsets::{CommittedOffset, OffsetQuery, OpenTransactions};
 use super::records::GroupRecord;
-use super::request::{Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
+use super::request::{
+    Effects, GroupCommand, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, join_error_response,
+};
+use super::share::Share;
+use super::streams::Streams;
 use super::usage::{GroupCounts, GroupUsage};
 use crate::state_machine::append_error;
 use crate::{AppendKind, AppendNumber, Clock, RecordError, StateMachine, Step, Ticket};
@@ -40,8 +44,8 @@ pub struct GroupCoordinator {
     timers: BTreeSet<(Duration, String)>,
     pub(super) pending: PendingAppends,
     pub(super) transactions: OpenTransactions,
-    /// The consumer groups while the log is replayed.
-    replayed: ReplayedGroups,
+    /// The modern groups while the log is replayed.
+    replayed: (ReplayedGroups<Consumer>, ReplayedGroups<Share>, ReplayedGroups<Streams>),
     pub(super) barrier: Barrier,
     /// Whether a failed append may have left offsets or groups in the log that are not in memory. A deletion would
     /// write no tombstones for them.
@@ -58,7 +62,7 @@ impl GroupCoordinator {
             timers: BTreeSet::new(),
             pending: PendingAppends::default(),
             transactions: OpenTransactions::new(config.memory.empty_charge()),
-            replayed: ReplayedGroups::default(),
+            replayed: Default::default(),
             barrier: Barrier::Needed,
             has_forgotten_records: false,
             offset_changes: 0,
@@ -100,7 +104,7 @@ impl GroupCoordinator {
         self.offset_changes
     }
 
-    /// Notes that a topic was created, extended or deleted. Consumer groups react at their next heartbeat.
+    /// Notes that a topic was created, extended or deleted. Modern groups react at their next heartbeat.
     pub fn on_topic_changed(&mut self, topic: &str) {
         self.topics.note_change(topic);
     }
@@ -184,6 +188,16 @@ impl GroupCoordinator {
         effects
     }
 
+    fn add_replayed<P: MembershipVariant>(&mut self, replayed: ReplayedGroups<P>, clock: Clock) {
+        for (group_id, modern) in replayed.finish(&self.topics, clock) {
+            let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
+            // Records of two types exist only if tombstones were lost. The type that has members is the later one.
+            if !modern.is_empty() || group.membership.is_empty() {
+                group.membership = P::wrap(modern);
+            }
+        }
+    }
+
     /// Makes the group's timer fire no later than `deadline`.
     pub(super) fn schedule_timer(&mut self, group_id: &str, deadline: Duration) {
         let group = self.groups.get_mut(group_id).expect("the caller checked that the group exists");
@@ -208,7 +222,7 @@ impl StateMachine for GroupCoordinator {
     type Request = GroupRequest;
     type Response = GroupResponse;
     type Record = GroupRecord;
-    type Command = ConsumerEvent;
+    type Command = GroupCommand;
 
     fn error_response(request: &GroupRequest, error: ErrorCode) -> GroupResponse {
         request.body.error_response(error)
@@ -226,7 +240,9 @@ impl StateMachine for GroupCoordinator {
     ) -> Result<(), RecordError> {
         match GroupRecord::decode(key, value)? {
             None => {}
-            Some(GroupRecord::Consumer { group_id, record }) => self.replayed.replay(group_id, record),
+            Some(GroupRecord::Consumer { group_id, record }) => self.replayed.0.replay(group_id, record),
+            Some(GroupRecord::Share { group_id, record }) => self.replayed.1.replay(group_id, record),
+            Some(GroupRecord::Streams { group_id, record }) => self.replayed.2.replay(group_id, record),
             Some(GroupRecord::Offset { group_id, topic, partition, committed }) => {
                 self.replay_offset(&group_id, topic, partition, committed, transaction);
             }
@@ -246,13 +262,10 @@ impl StateMachine for GroupCoordinator {
 
     /// Every member gets a full session timeout, and the offsets of topics that no longer exist are deleted.
     fn finish_loading(&mut self, clock: Clock) -> Effects {
-        for (group_id, consumer) in std::mem::take(&mut self.replayed).finish(&self.topics, clock) {
-            let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
-            // Records of both types exist only if tombstones were lost. The type that has members is the later one.
-            if !consumer.is_empty() || group.membership.is_empty() {
-                group.membership = Membership::Consumer(consumer);
-            }
-        }
+        let (consumer_groups, share_groups, streams_groups) = std::mem::take(&mut self.replayed);
+        self.add_replayed(consumer_groups, clock);
+        self.add_replayed(share_groups, clock);
+        self.add_replayed(streams_groups, clock);
         self.groups.retain(|_, group| !group.is_unused());
         for (group_id, group) in &mut self.groups {
             if let Membership::Classic(classic) = &mut group.membership {
@@ -264,10 +277,12 @@ impl StateMachine for GroupCoordinator {
         }
         // Regular expressions get only the memory that the stored state of all groups has left.
         for (group_id, group) in &mut self.groups {
-            if let Membership::Consumer(consumer) = &mut group.membership {
-                consumer.resolve_subscriptions(&self.topics, &self.config.memory);
-                self.usage.update(group_id, group);
-            }
+            by_protocol!(
+                &mut group.membership,
+                _ => continue,
+                modern => modern.resolve_subscriptions(&self.topics, &self.config.memory),
+            );
+            self.usage.update(group_id, group);
         }
         self.delete_orphaned_offsets(i64::MAX, clock)
     }
@@ -283,8 +298,8 @@ impl StateMachine for GroupCoordinator {
         if let GroupRequestBody::CompleteTxn { marker, version } = request.body {
             return self.transactions.write_marker(self.pending.next_number(), ticket, marker, version);
         }
-        if self.is_consumer_request(&request.body) {
-            return self.handle_consumer_request(ticket, request, clock);
+        if self.is_modern_request(&request.body) {
+            return self.handle_modern_request(ticket, request, clock);
         }
         let GroupRequest { client_id, client_host, member_uuid, body, .. } = request;
         let group_id = body.group_id().expect("the request should concern one group").to_owned();
@@ -323,8 +338,8 @@ impl StateMachine for GroupCoordinator {
         if let AppendCompletion::Commit(commit) = completion {
             return self.complete_commit(&group_id, number, commit, result);
         }
-        if let AppendCompletion::Consumer(completion) = completion {
-            return self.complete_consumer_append(completion, result.map_err(group_error), clock);
+        if let AppendCompletion::Modern(completion) = completion {
+            return self.complete_modern_append(completion, result.map_err(group_error), clock);
         }
         if self.groups.get(&group_id).and_then(Group::classic).is_none() {
             // The classic group has been deleted or converted, and its tombstones follow these records in the log.
@@ -357,7 +372,7 @@ impl StateMachine for GroupCoordinator {
         for (_, group_id) in std::mem::replace(&mut self.timers, later) {
             let Some(group) = self.groups.get_mut(&group_id) else { continue };
             group.timer = None;
-            effects.extend(if group.consumer().is_some() && self.barrier != Barrier::Committed {
+            effects.extend(if group.classic().is_none() && self.barrier != Barrier::Committed {
                 self.postpone_timer(group_id, clock)
             } else {
                 self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.membership.on_timer(context))
@@ -375,8 +390,10 @@ impl StateMachine for GroupCoordinator {
         for (group_id, group) in std::mem::take(&mut self.groups) {
             let clock = Clock { now: Duration::ZERO, wall_ms: 0 };
             let mut context = new_context(&self.config, &self.topics, &mut self.pending, group_id, Uuid::ZERO, clock);
-            if let Membership::Classic(mut group) = group.membership {
-                group.fail_requests(ErrorCode::NotCoordinator, &mut context);
+            match group.membership {
+                Membership::Classic(mut group) => group.fail_requests(ErrorCode::NotCoordinator, &mut context),
+                Membership::Share(group) => effects.responses.extend(group.state.fail_request()),
+                Membership::Consumer(_) | Membership::Streams(_) => {}
             }
             effects.responses.extend(context.effects.responses);
         }
@@ -395,7 +412,7 @@ pub(super) fn new_context<'a>(
     GroupContext { clock, config, topics, member_uuid, effects: Effects::default(), group_id, group_bytes: 0, pending }
 }
 
-fn unknown_group(body: &GroupRequestBody) -> GroupResponse {
+pub(super) fn unknown_group(body: &GroupRequestBody) -> GroupResponse {
     match body {
         GroupRequestBody::Leave { version: 3.., request } => {
             let members =
@@ -442,7 +459,7 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
             let response = join_error_response(completion.version, completion.new_id, error);
             Effects::respond(completion.ticket, GroupResponse::Join(response))
         }
-        (AppendCompletion::Consumer(completion), result) => {
+        (AppendCompletion::Modern(completion), result) => {
             completion.fail(result.err().unwrap_or(ErrorCode::NotCoordinator))
         }
         (AppendCompletion::Commit(commit), result) => commit.respond(result),

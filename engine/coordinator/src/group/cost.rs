@@ -5,14 +5,15 @@
 
 use std::time::Duration;
 
-use super::consumer::dispatch::ConsumerCompletion;
-use super::consumer::metadata::TopicCatalog;
-use super::consumer::subscription_bytes;
 use super::context::AppendCompletion;
 use super::coordinator::GroupCoordinator;
-use super::membership::{Group, Membership};
+use super::dispatch::ModernCompletion;
+use super::membership::{Group, Membership, by_protocol};
+use super::metadata::TopicCatalog;
+use super::modern::subscription_bytes;
 use super::offsets::commit_sizes;
 use super::request::{GroupRequest, GroupRequestBody};
+use super::streams;
 use crate::memory::NAME_BYTES;
 use crate::state_machine::exceeds_step;
 use crate::{AppendNumber, Step};
@@ -37,8 +38,8 @@ pub(super) fn is_expensive(coordinator: &GroupCoordinator, step: Step<'_, GroupR
 pub(super) fn response_bytes(coordinator: &GroupCoordinator, body: &GroupRequestBody) -> usize {
     match body {
         GroupRequestBody::List { .. } => coordinator.usage.bytes() / 4,
-        GroupRequestBody::Describe { group_id, .. } | GroupRequestBody::ConsumerDescribe { group_id } => {
-            coordinator.group(group_id).map_or(0, |group| group.membership.bytes())
+        body if body.is_description() => {
+            body.group_id().and_then(|id| coordinator.group(id)).map_or(0, |group| group.membership.bytes())
         }
         GroupRequestBody::FetchOffsets { request, .. } => {
             let Some(group) = coordinator.group(&request.group_id) else { return 0 };
@@ -52,13 +53,15 @@ pub(super) fn response_bytes(coordinator: &GroupCoordinator, body: &GroupRequest
 
 fn is_request_expensive(coordinator: &GroupCoordinator, body: &GroupRequestBody) -> bool {
     let group = body.group_id().and_then(|id| coordinator.group(id));
-    let consumer = group.and_then(Group::consumer);
+    let is_modern = group.is_some_and(|group| group.classic().is_none());
     let visit = group.map_or(0, visit_cost);
     let members = || group.map_or(0, |group| group.membership.bytes());
     let whole_group = group.map_or(0, Group::counted_bytes);
     let rebalance = || group.map_or(0, |group| rebalance_cost(group, &coordinator.topics));
     let heartbeat = |member_id: &str| {
-        consumer.map_or(0, |it| it.steady_heartbeat_bytes(member_id, &coordinator.topics).unwrap_or_else(rebalance))
+        let Some(group) = group else { return 0 };
+        by_protocol!(&group.membership, _ => Some(0), it => it.steady_heartbeat_bytes(member_id, &coordinator.topics))
+            .unwrap_or_else(rebalance)
     };
     let exceeds_with = |state: usize, request: &mut dyn Iterator<Item = usize>| exceeds_step(request.chain([state]));
     match body {
@@ -77,11 +80,24 @@ fn is_request_expensive(coordinator: &GroupCoordinator, body: &GroupRequestBody)
             let owned = request.topic_partitions.iter().flatten().map(|it| NAME_BYTES * (1 + it.partitions.len()));
             has_pattern || exceeds_with(rebalance(), &mut subscribed.chain(owned))
         }
-        GroupRequestBody::Join { .. } | GroupRequestBody::Sync(_) | GroupRequestBody::Leave { .. }
-            if consumer.is_some() =>
-        {
-            true
-        }
+        GroupRequestBody::ShareHeartbeat(request) => match &request.subscribed_topic_names {
+            None if request.member_epoch > 0 && request.rack_id.is_none() => {
+                exceeds_step([visit, heartbeat(&request.member_id)])
+            }
+            names => {
+                let mut subscribed = names.iter().flatten().map(|name| subscription_bytes(name, &coordinator.topics));
+                exceeds_with(rebalance(), &mut subscribed)
+            }
+        },
+        GroupRequestBody::StreamsHeartbeat { request, .. } => match streams::change_bytes(request) {
+            None => {
+                let endpoints = group.map_or(0, |it| streams::endpoint_bytes(&it.membership, request));
+                exceeds_step([visit, heartbeat(&request.member_id), endpoints])
+            }
+            Some(bytes) => exceeds_step([rebalance(), bytes]),
+        },
+        GroupRequestBody::AlterShareOffsets(_) | GroupRequestBody::DeleteShareOffsets(_) => true,
+        GroupRequestBody::Join { .. } | GroupRequestBody::Sync(_) | GroupRequestBody::Leave { .. } if is_modern => true,
         GroupRequestBody::Join { request, .. } => {
             let mut sizes = request.protocols.iter().map(|it| NAME_BYTES + it.name.len() + it.metadata.len());
             exceeds_with(members(), &mut sizes)
@@ -108,7 +124,11 @@ fn is_request_expensive(coordinator: &GroupCoordinator, body: &GroupRequestBody)
             let mut sizes = topics.map(|topic| topic.name.len() + NAME_BYTES * (1 + topic.partition_indexes.len()));
             exceeds_with(response_bytes(coordinator, body), &mut sizes)
         }
-        GroupRequestBody::Describe { .. } | GroupRequestBody::ConsumerDescribe { .. } => exceeds_step([members()]),
+        GroupRequestBody::Describe { .. }
+        | GroupRequestBody::ConsumerDescribe { .. }
+        | GroupRequestBody::ShareDescribe { .. }
+        | GroupRequestBody::ShareTopics { .. }
+        | GroupRequestBody::StreamsDescribe { .. } => exceeds_step([members()]),
         GroupRequestBody::Delete { .. } => {
             group.is_some() && exceeds_step([whole_group, coordinator.pending.commit_bytes()])
         }
@@ -129,34 +149,31 @@ fn completion_cost(coordinator: &GroupCoordinator, number: AppendNumber) -> usiz
     match completion {
         AppendCompletion::Commit(commit) if commit.has_waiting_fetches() => UNBOUNDED,
         AppendCompletion::Commit(commit) => commit.record_bytes + group.map_or(0, visit_cost),
-        AppendCompletion::Consumer(ConsumerCompletion::Barrier(_)) => UNBOUNDED,
+        AppendCompletion::Modern(ModernCompletion::Barrier(_)) => UNBOUNDED,
         AppendCompletion::Assign { .. } | AppendCompletion::Replace(_) => group.map_or(0, |it| it.membership.bytes()),
         _ => group.map_or(0, visit_cost),
     }
 }
 
-/// Returns the cost of a step that may rebalance a consumer group, or convert a classic group to one.
+/// Returns the cost of a step that may rebalance a modern group, or convert a classic group to one.
 fn rebalance_cost(group: &Group, topics: &TopicCatalog) -> usize {
-    match &group.membership {
-        Membership::Consumer(consumer) => consumer.rebalance_bytes(topics).unwrap_or(UNBOUNDED),
-        Membership::Classic(classic) if classic.members.is_empty() => visit_cost(group),
-        Membership::Classic(_) => UNBOUNDED,
-    }
+    by_protocol!(
+        &group.membership,
+        classic => if classic.members.is_empty() { visit_cost(group) } else { UNBOUNDED },
+        modern => modern.rebalance_bytes(topics).unwrap_or(UNBOUNDED),
+    )
 }
 
 fn timer_cost(group: &Group, now: Duration, topics: &TopicCatalog) -> usize {
     let is_due = group.membership.next_deadline().is_some_and(|deadline| deadline <= now);
     match &group.membership {
-        Membership::Consumer(_) if is_due => rebalance_cost(group, topics),
         Membership::Classic(_) if is_due => group.membership.bytes() + visit_cost(group),
+        _ if is_due => rebalance_cost(group, topics),
         _ => visit_cost(group),
     }
 }
 
 fn visit_cost(group: &Group) -> usize {
-    let members = match &group.membership {
-        Membership::Classic(group) => group.members.len() + group.pending_members.len(),
-        Membership::Consumer(group) => group.size(),
-    };
+    let members = by_protocol!(&group.membership, group => group.members.len() + group.pending_members.len(), group => group.size());
     4 * NAME_BYTES + members * MEMBER_VISIT_BYTES
 }

@@ -10,10 +10,16 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::list_groups::ListedGroup;
 
 use super::classic::{ClassicGroup, State};
-use super::consumer::{CONSUMER, ConsumerGroup, ConsumerState, dispatch};
+use super::consumer::{Consumer, ConsumerGroup};
 use super::context::GroupContext;
+use super::dispatch;
+use super::metadata::GroupType;
+use super::modern::protocol::GroupPolicy;
+use super::modern::{ModernGroup, ModernState};
 use super::offsets::Offsets;
 use super::records::GroupRecord;
+use super::share::{Share, ShareGroup};
+use super::streams::{Streams, StreamsGroup};
 use super::usage::Footprint;
 
 /// Kafka's name for the type of a classic group.
@@ -39,30 +45,75 @@ pub(crate) enum Membership {
     Classic(ClassicGroup),
     /// The group uses `ConsumerGroupHeartbeat` (KIP-848). It may also have classic members.
     Consumer(ConsumerGroup),
+    /// The group uses `ShareGroupHeartbeat` (KIP-932), and has no committed offsets.
+    Share(Box<ShareGroup>),
+    /// The group uses `StreamsGroupHeartbeat` (KIP-1071).
+    Streams(Box<StreamsGroup>),
 }
+
+/// Matches a [`Membership`] with one arm for a classic group, and one for every type of modern group.
+macro_rules! by_protocol {
+    ($membership:expr, $classic:pat => $on_classic:expr, $modern:pat => $on_modern:expr $(,)?) => {
+        match $membership {
+            Membership::Classic($classic) => $on_classic,
+            Membership::Consumer($modern) => $on_modern,
+            Membership::Share($modern) => $on_modern,
+            Membership::Streams($modern) => $on_modern,
+        }
+    };
+}
+pub(super) use by_protocol;
+
+/// Converts between a type of modern group and its variant of [`Membership`].
+pub(super) trait MembershipVariant: GroupPolicy {
+    fn wrap(group: ModernGroup<Self>) -> Membership;
+
+    fn expect(membership: &mut Membership) -> &mut ModernGroup<Self>;
+}
+
+macro_rules! membership_variants {
+    ($($protocol:ident)*) => {$(
+        impl MembershipVariant for $protocol {
+            fn wrap(group: ModernGroup<Self>) -> Membership {
+                Membership::$protocol(group.into())
+            }
+
+            fn expect(membership: &mut Membership) -> &mut ModernGroup<Self> {
+                match membership {
+                    Membership::$protocol(group) => group,
+                    _ => unreachable!("the caller checked the type of the group"),
+                }
+            }
+        }
+    )*};
+}
+
+membership_variants!(Consumer Share Streams);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum GroupState {
     Classic(State),
-    Consumer(ConsumerState),
+    Modern(GroupType, ModernState),
 }
 
 impl GroupState {
     pub fn all() -> impl Iterator<Item = Self> {
-        State::ALL.map(Self::Classic).into_iter().chain(ConsumerState::ALL.map(Self::Consumer))
+        let of_type =
+            |group_type| ModernState::of(group_type).iter().map(move |state| Self::Modern(group_type, *state));
+        State::ALL.map(Self::Classic).into_iter().chain(GroupType::ALL.into_iter().flat_map(of_type))
     }
 
     pub fn name(self) -> &'static str {
         match self {
             Self::Classic(state) => state.name(),
-            Self::Consumer(state) => state.name(),
+            Self::Modern(_, state) => state.name(),
         }
     }
 
     pub fn group_type(self) -> &'static str {
         match self {
             Self::Classic(_) => CLASSIC,
-            Self::Consumer(_) => CONSUMER,
+            Self::Modern(group_type, _) => group_type.name(),
         }
     }
 }
@@ -127,21 +178,14 @@ impl Group {
     pub fn classic(&self) -> Option<&ClassicGroup> {
         match &self.membership {
             Membership::Classic(group) => Some(group),
-            Membership::Consumer(_) => None,
-        }
-    }
-
-    pub fn consumer(&self) -> Option<&ConsumerGroup> {
-        match &self.membership {
-            Membership::Classic(_) => None,
-            Membership::Consumer(group) => Some(group),
+            _ => None,
         }
     }
 
     pub(super) fn expect_classic(&mut self) -> &mut ClassicGroup {
         match &mut self.membership {
             Membership::Classic(group) => group,
-            Membership::Consumer(_) => unreachable!("the caller checked that the group is a classic group"),
+            _ => unreachable!("the caller checked that the group is a classic group"),
         }
     }
 
@@ -152,26 +196,35 @@ impl Group {
 }
 
 impl Membership {
+    /// Returns the type of a modern group, or `None` for a classic group.
+    pub(super) fn group_type(&self) -> Option<GroupType> {
+        by_protocol!(self, _ => None, group => Some(group.group_type()))
+    }
+
     pub(super) fn state(&self) -> GroupState {
-        match self {
-            Self::Classic(group) => GroupState::Classic(group.state),
-            Self::Consumer(group) => GroupState::Consumer(group.state()),
-        }
+        by_protocol!(
+            self,
+            group => GroupState::Classic(group.state),
+            group => GroupState::Modern(group.group_type(), group.state()),
+        )
     }
 
     pub(super) fn bytes(&self) -> usize {
-        match self {
-            Self::Classic(group) => group.bytes(),
-            Self::Consumer(group) => group.bytes(),
-        }
+        by_protocol!(self, group => group.bytes(), group => group.bytes())
     }
 
     /// Returns whether there are neither members nor pending members.
     pub(super) fn is_empty(&self) -> bool {
-        match self {
-            Self::Classic(group) => group.state == State::Empty && group.pending_members.is_empty(),
-            Self::Consumer(group) => group.is_empty(),
-        }
+        by_protocol!(
+            self,
+            group => group.state == State::Empty && group.pending_members.is_empty(),
+            group => group.is_empty(),
+        )
+    }
+
+    /// Returns whether the group is of a type that has committed offsets.
+    pub(super) fn has_offsets(&self) -> bool {
+        !matches!(self, Self::Share(_))
     }
 
     /// Checks that the sender may commit offsets for the partitions, which are pairs of topic name and index.
@@ -181,51 +234,51 @@ impl Membership {
         partitions: impl Iterator<Item = (&'a str, i32)>,
         context: &GroupContext<'_>,
     ) -> Result<(), ErrorCode> {
-        match self {
-            Self::Classic(group) => group.validate_commit(committer, context.now()),
-            Self::Consumer(group) => group.validate_commit(committer, partitions, context.topics),
+        if !self.has_offsets() {
+            return Err(ErrorCode::GroupIdNotFound);
         }
+        by_protocol!(
+            self,
+            group => group.validate_commit(committer, context.now()),
+            group => group.validate_commit(committer, partitions, context.topics),
+        )
     }
 
-    /// Checks that the sender may fetch offsets.
+    /// Checks that the sender may fetch offsets. As in Kafka, anyone may find that a share group has none.
     pub(super) fn validate_fetch(&self, member_id: Option<&str>, member_epoch: i32) -> Result<(), ErrorCode> {
-        match self {
-            Self::Classic(_) => Ok(()),
-            Self::Consumer(group) => group.validate_fetch(member_id, member_epoch),
+        if !self.has_offsets() {
+            return Ok(());
         }
+        by_protocol!(self, _ => Ok(()), group => group.validate_fetch(member_id, member_epoch))
     }
 
     /// Returns the topics that the members subscribe to, or `None` if they are unknown.
     pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
-        match self {
-            Self::Classic(group) => group.subscribed_topics(),
-            Self::Consumer(group) => group.subscribed_topics(),
-        }
+        by_protocol!(self, group => group.subscribed_topics(), group => group.subscribed_topics())
     }
 
     pub(super) fn offset_expiry(&self) -> OffsetExpiry {
-        match self {
-            Self::Classic(group) => group.offset_expiry(),
-            Self::Consumer(group) => group
-                .subscribed_topics()
-                .map_or(OffsetExpiry::Never, |subscribed| OffsetExpiry::SinceCommit { subscribed }),
+        if let Self::Classic(group) = self {
+            return group.offset_expiry();
         }
+        self.subscribed_topics().map_or(OffsetExpiry::Never, |subscribed| OffsetExpiry::SinceCommit { subscribed })
     }
 
     pub(super) fn tombstones(&self, group_id: &str) -> Vec<GroupRecord> {
-        match self {
-            Self::Classic(_) => vec![GroupRecord::Group { group_id: group_id.to_owned(), state: None }],
-            Self::Consumer(group) => group.tombstones(group_id),
-        }
+        by_protocol!(
+            self,
+            _ => vec![GroupRecord::Group { group_id: group_id.to_owned(), state: None }],
+            group => group.tombstones(group_id),
+        )
     }
 
     /// Builds the group's entry in a `ListGroups` response.
     pub(super) fn listed(&self, group_id: &str) -> ListedGroup {
+        let state = self.state();
         let protocol_type = match self {
             Self::Classic(group) => group.protocol_type.clone().unwrap_or_default(),
-            Self::Consumer(_) => CONSUMER.to_owned(),
+            _ => state.group_type().to_owned(),
         };
-        let state = self.state();
         ListedGroup {
             group_id: group_id.to_owned(),
             protocol_type,
@@ -236,16 +289,13 @@ impl Membership {
 
     /// Returns the earliest time at which [`Self::on_timer`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        match self {
-            Self::Classic(group) => group.next_deadline(),
-            Self::Consumer(group) => group.next_deadline(),
-        }
+        by_protocol!(self, group => group.next_deadline(), group => group.next_deadline())
     }
 
     pub(super) fn on_timer(&mut self, context: &mut GroupContext<'_>) {
         match self {
             Self::Classic(group) => group.on_timer(context),
-            Self::Consumer(_) => dispatch::on_timer(self, context),
+            _ => dispatch::on_timer(self, context),
         }
     }
 }

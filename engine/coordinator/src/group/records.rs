@@ -15,8 +15,8 @@
 //! ```
 //! Version 4 of both values has the same fields in compact form, and an offset has its topic ID as tagged field 0.
 //! Like Kafka, Sakia writes groups in version 3 and offsets in version 4, or in version 1 if the client has specified
-//! an expiry. A null value is a tombstone. The records of consumer groups are described in
-//! [`super::consumer::records`], and those of other group types are skipped.
+//! an expiry. A null value is a tombstone. The records of the other types of groups are described in
+//! [`super::modern::records`].
 
 use std::time::Duration;
 
@@ -24,8 +24,11 @@ use bytes::Bytes;
 use sakia_protocol::codec::{Form, Reader, Tagged, WireError, Writer};
 use sakia_protocol::ids::TopicId;
 
-use super::consumer::records::ConsumerGroupRecord;
+use super::consumer::Consumer;
+use super::modern::records::{self as modern, ModernRecord};
 use super::offsets::CommittedOffset;
+use super::share::Share;
+use super::streams::Streams;
 use crate::state_machine::to_millis;
 use crate::{CoordinatorRecord, RecordError};
 
@@ -53,7 +56,15 @@ pub enum GroupRecord {
     },
     Consumer {
         group_id: String,
-        record: ConsumerGroupRecord,
+        record: ModernRecord<Consumer>,
+    },
+    Share {
+        group_id: String,
+        record: ModernRecord<Share>,
+    },
+    Streams {
+        group_id: String,
+        record: ModernRecord<Streams>,
     },
 }
 
@@ -97,7 +108,9 @@ impl CoordinatorRecord for GroupRecord {
                 w.string(topic)?;
                 w.i32(*partition);
             }
-            Self::Consumer { group_id, record } => record.write_key(group_id, &mut w)?,
+            Self::Consumer { group_id, record } => modern::write_key(&mut w, group_id, record)?,
+            Self::Share { group_id, record } => modern::write_key(&mut w, group_id, record)?,
+            Self::Streams { group_id, record } => modern::write_key(&mut w, group_id, record)?,
             Self::Group { group_id, .. } => {
                 w.i16(GROUP_KEY_VERSION);
                 w.string(group_id)?;
@@ -110,7 +123,9 @@ impl CoordinatorRecord for GroupRecord {
         let mut w = Writer::new();
         match self {
             Self::Offset { committed: Some(committed), .. } => write_offset(&mut w, committed)?,
-            Self::Consumer { record, .. } => return record.value(),
+            Self::Consumer { record, .. } => return modern::encode_value(record),
+            Self::Share { record, .. } => return modern::encode_value(record),
+            Self::Streams { record, .. } => return modern::encode_value(record),
             Self::Group { state: Some(state), .. } => write_group(&mut w, state)?,
             Self::Offset { committed: None, .. } | Self::Group { state: None, .. } => return Ok(None),
         }
@@ -133,10 +148,12 @@ impl GroupRecord {
                 committed: value.map(read_offset).transpose()?,
             },
             GROUP_KEY_VERSION => Self::Group { group_id: r.string()?, state: value.map(read_group).transpose()? },
-            key_type => match ConsumerGroupRecord::decode(key_type, &mut r, value)? {
-                Some((group_id, record)) => Self::Consumer { group_id, record },
-                None => return Ok(None),
-            },
+            key_type => {
+                let decoders = [modern::decode::<Consumer>, modern::decode::<Share>, modern::decode::<Streams>];
+                let decoded = decoders.into_iter().find_map(|decode| decode(key_type, &mut r, value).transpose());
+                let Some(record) = decoded else { return Ok(None) };
+                record?
+            }
         };
         r.end()?;
         Ok(Some(record))

@@ -5,9 +5,15 @@ use std::time::Duration;
 use sakia_metrics::LimitGauge;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
-use sakia_protocol::messages::consumer_group_describe;
+use sakia_protocol::messages::alter_share_group_offsets::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
+};
 use sakia_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
+};
+use sakia_protocol::messages::create_topics::CreatableTopic;
+use sakia_protocol::messages::delete_share_group_offsets::{
+    DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse,
 };
 use sakia_protocol::messages::describe_groups::DescribedGroup;
 use sakia_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
@@ -19,12 +25,17 @@ use sakia_protocol::messages::offset_commit::{
 };
 use sakia_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
+use sakia_protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
+use sakia_protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use sakia_protocol::messages::{consumer_group_describe, share_group_describe, streams_group_describe};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, VerificationGuard};
 
-use super::consumer::metadata::ClientPrincipal;
 use super::membership::GroupState;
+use super::metadata::{ClientPrincipal, GroupType};
+use super::modern::Rejection;
 use super::records::GroupRecord;
+use super::share::{StateChange, StateDirectory};
 use crate::StateBudget;
 use crate::state_machine::millis;
 
@@ -88,6 +99,25 @@ pub enum GroupRequestBody {
     ConsumerDescribe {
         group_id: String,
     },
+    /// Joins, stays in or leaves a share group. It must have passed [`super::share::validate_heartbeat`].
+    ShareHeartbeat(ShareGroupHeartbeatRequest),
+    ShareDescribe {
+        group_id: String,
+    },
+    /// Lists the partitions for which a share group has state.
+    ShareTopics {
+        group_id: String,
+    },
+    AlterShareOffsets(AlterShareGroupOffsetsRequest),
+    DeleteShareOffsets(DeleteShareGroupOffsetsRequest),
+    /// Joins, stays in or leaves a streams group. It must have passed [`super::streams::validate_heartbeat`].
+    StreamsHeartbeat {
+        version: i16,
+        request: Box<StreamsGroupHeartbeatRequest>,
+    },
+    StreamsDescribe {
+        group_id: String,
+    },
     Describe {
         version: i16,
         group_id: String,
@@ -117,6 +147,19 @@ pub enum GroupResponse {
     ConsumerHeartbeat(ConsumerGroupHeartbeatResponse),
     /// One group's part of a `ConsumerGroupDescribe` response.
     ConsumerDescribe(consumer_group_describe::DescribedGroup),
+    ShareHeartbeat(ShareGroupHeartbeatResponse),
+    /// One group's part of a `ShareGroupDescribe` response.
+    ShareDescribe(share_group_describe::DescribedGroup),
+    ShareTopics(Result<StateDirectory, ErrorCode>),
+    AlterShareOffsets(AlterShareGroupOffsetsResponse),
+    DeleteShareOffsets(DeleteShareGroupOffsetsResponse),
+    StreamsHeartbeat {
+        response: Box<StreamsGroupHeartbeatResponse>,
+        /// The internal topics that the broker must create with the permissions of the client.
+        missing_topics: Vec<CreatableTopic>,
+    },
+    /// One group's part of a `StreamsGroupDescribe` response.
+    StreamsDescribe(Box<streams_group_describe::DescribedGroup>),
     /// One group's part of a `DescribeGroups` response.
     Describe(DescribedGroup),
     /// One coordinator's part of a `ListGroups` response.
@@ -135,6 +178,41 @@ pub enum GroupResponse {
     },
 }
 
+impl GroupResponse {
+    /// Gives an error response the code and, if it has a field for one, the message of a rejection.
+    pub(super) fn with_rejection(mut self, Rejection { code, message }: Rejection) -> Self {
+        let (error_code, error_message) = match &mut self {
+            Self::ConsumerHeartbeat(it) => (&mut it.error_code, &mut it.error_message),
+            Self::ConsumerDescribe(it) => (&mut it.error_code, &mut it.error_message),
+            Self::ShareHeartbeat(it) => (&mut it.error_code, &mut it.error_message),
+            Self::ShareDescribe(it) => (&mut it.error_code, &mut it.error_message),
+            Self::AlterShareOffsets(it) => (&mut it.error_code, &mut it.error_message),
+            Self::DeleteShareOffsets(it) => (&mut it.error_code, &mut it.error_message),
+            Self::StreamsHeartbeat { response: it, .. } => (&mut it.error_code, &mut it.error_message),
+            Self::StreamsDescribe(it) => (&mut it.error_code, &mut it.error_message),
+            Self::ShareTopics(_) => return Self::ShareTopics(Err(code)),
+            Self::Delete(_) => return Self::Delete(code),
+            other => unreachable!("the classic protocol has its own error responses: {other:?}"),
+        };
+        *error_code = code.code();
+        *error_message = Some(message);
+        self
+    }
+}
+
+/// What a group coordinator needs its host to do, apart from appends.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum GroupCommand {
+    /// The epoch of a modern group was incremented.
+    CountRebalance(GroupType),
+    /// A member was removed, because its session timeout or its rebalance timeout passed.
+    LogTimeout { group_id: String, member_id: String, timeout: &'static str },
+    /// A group with members was converted to the given type.
+    LogConversion { group_id: String, group_type: &'static str },
+    /// The host carries out the change, and then calls [`super::share::finish_state_change`].
+    ChangeShareState { group_id: String, change: StateChange },
+}
+
 impl GroupRequestBody {
     /// Returns the request's group ID, or `None` if it concerns all groups.
     pub fn group_id(&self) -> Option<&str> {
@@ -146,12 +224,60 @@ impl GroupRequestBody {
             Self::Commit { request, .. } | Self::TxnCommit { request, .. } => &request.group_id,
             Self::FetchOffsets { request, .. } => &request.group_id,
             Self::ConsumerHeartbeat(request) => &request.group_id,
-            Self::Describe { group_id, .. } | Self::ConsumerDescribe { group_id } | Self::Delete { group_id } => {
-                group_id
-            }
+            Self::ShareHeartbeat(request) => &request.group_id,
+            Self::AlterShareOffsets(request) => &request.group_id,
+            Self::DeleteShareOffsets(request) => &request.group_id,
+            Self::StreamsHeartbeat { request, .. } => &request.group_id,
+            Self::Describe { group_id, .. }
+            | Self::ConsumerDescribe { group_id }
+            | Self::ShareDescribe { group_id }
+            | Self::ShareTopics { group_id }
+            | Self::StreamsDescribe { group_id }
+            | Self::Delete { group_id } => group_id,
             Self::List { .. } | Self::CompleteTxn { .. } => return None,
             Self::DeleteOffsets(request) => &request.group_id,
         })
+    }
+
+    /// Returns the only type of group that the request is for, unless it is for classic groups or for all.
+    pub(super) fn group_type(&self) -> Option<GroupType> {
+        match self {
+            Self::ConsumerHeartbeat(_) | Self::ConsumerDescribe { .. } => Some(GroupType::Consumer),
+            Self::ShareHeartbeat(_)
+            | Self::ShareDescribe { .. }
+            | Self::ShareTopics { .. }
+            | Self::AlterShareOffsets(_)
+            | Self::DeleteShareOffsets(_) => Some(GroupType::Share),
+            Self::StreamsHeartbeat { .. } | Self::StreamsDescribe { .. } => Some(GroupType::Streams),
+            _ => None,
+        }
+    }
+
+    /// Returns the member epoch of a heartbeat for a modern group.
+    pub(super) fn member_epoch(&self) -> Option<i32> {
+        match self {
+            Self::ConsumerHeartbeat(request) => Some(request.member_epoch),
+            Self::ShareHeartbeat(request) => Some(request.member_epoch),
+            Self::StreamsHeartbeat { request, .. } => Some(request.member_epoch),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the request only reads the membership of one group.
+    pub(super) fn is_description(&self) -> bool {
+        matches!(
+            self,
+            Self::Describe { .. }
+                | Self::ConsumerDescribe { .. }
+                | Self::ShareDescribe { .. }
+                | Self::ShareTopics { .. }
+                | Self::StreamsDescribe { .. }
+        )
+    }
+
+    /// Builds the response to a request for a modern group that has been rejected.
+    pub(super) fn rejection_response(&self, rejection: Rejection) -> GroupResponse {
+        self.error_response(rejection.code).with_rejection(rejection)
     }
 
     pub fn error_response(&self, error: ErrorCode) -> GroupResponse {
@@ -189,6 +315,31 @@ impl GroupRequestBody {
                     group_id: group_id.clone(),
                     ..Default::default()
                 })
+            }
+            Self::ShareHeartbeat(_) => {
+                GroupResponse::ShareHeartbeat(ShareGroupHeartbeatResponse { error_code, ..Default::default() })
+            }
+            Self::ShareDescribe { group_id } => GroupResponse::ShareDescribe(share_group_describe::DescribedGroup {
+                error_code,
+                group_id: group_id.clone(),
+                ..Default::default()
+            }),
+            Self::ShareTopics { .. } => GroupResponse::ShareTopics(Err(error)),
+            Self::AlterShareOffsets(_) => {
+                GroupResponse::AlterShareOffsets(AlterShareGroupOffsetsResponse { error_code, ..Default::default() })
+            }
+            Self::DeleteShareOffsets(_) => {
+                GroupResponse::DeleteShareOffsets(DeleteShareGroupOffsetsResponse { error_code, ..Default::default() })
+            }
+            Self::StreamsHeartbeat { .. } => {
+                let response =
+                    StreamsGroupHeartbeatResponse { error_code, status: Some(Vec::new()), ..Default::default() };
+                GroupResponse::StreamsHeartbeat { response: Box::new(response), missing_topics: Vec::new() }
+            }
+            Self::StreamsDescribe { group_id } => {
+                let group_id = group_id.clone();
+                let group = streams_group_describe::DescribedGroup { error_code, group_id, ..Default::default() };
+                GroupResponse::StreamsDescribe(Box::new(group))
             }
             Self::List { .. } => GroupResponse::List { error, groups: Vec::new() },
             Self::Delete { .. } => GroupResponse::Delete(error),
@@ -244,12 +395,24 @@ pub struct GroupConfig {
     pub gauges: GroupLimitGauges,
 }
 
-/// The gauges for the use of the limits in [`GroupConfig`], and of `group.consumer.max.size`.
+/// The gauges for the use of the limits in [`GroupConfig`], and of the maximum sizes of modern groups.
 #[derive(Clone, Debug, Default)]
 pub struct GroupLimitGauges {
     pub classic_group_size: LimitGauge,
     pub consumer_group_size: LimitGauge,
+    pub share_group_size: LimitGauge,
+    pub streams_group_size: LimitGauge,
     pub offset_metadata_bytes: LimitGauge,
+}
+
+impl GroupLimitGauges {
+    pub(super) fn group_size(&self, group_type: GroupType) -> &LimitGauge {
+        match group_type {
+            GroupType::Consumer => &self.consumer_group_size,
+            GroupType::Share => &self.share_group_size,
+            GroupType::Streams => &self.streams_group_size,
+        }
+    }
 }
 
 impl GroupConfig {

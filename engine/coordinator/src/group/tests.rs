@@ -9,7 +9,9 @@ mod memory;
 mod randomized;
 mod records;
 mod responses;
+mod share;
 mod static_members;
+mod streams;
 mod syncs;
 mod transactions;
 
@@ -27,12 +29,11 @@ use usize_cast::IntoUsize;
 
 use self::consumer::FakeMetadata;
 use super::classic::{ClassicGroup, State};
-use super::consumer::ConsumerEvent;
-use super::consumer::metadata::ClientPrincipal;
 use super::coordinator::GroupCoordinator;
 use super::membership::{Group, GroupState};
+use super::metadata::ClientPrincipal;
 use super::records::GroupRecord;
-use super::request::{Append, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};
+use super::request::{Append, Effects, GroupCommand, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};
 use crate::{AppendKind, Clock, CoordinatorRecord, StateMachine, Ticket};
 
 const GROUP: &str = "g";
@@ -60,14 +61,14 @@ fn protocols(names: &[&str]) -> Vec<JoinGroupRequestProtocol> {
 }
 
 /// A xorshift generator, so that a seed reproduces a randomized test.
-pub(super) struct Random(u64);
+pub(crate) struct Random(u64);
 
 impl Random {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    pub(super) fn below(&mut self, bound: usize) -> usize {
+    pub(crate) fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -87,7 +88,7 @@ struct Harness {
     metadata: Arc<FakeMetadata>,
     needs_reload: bool,
     response_bytes_max: usize,
-    events: Vec<ConsumerEvent>,
+    events: Vec<GroupCommand>,
     now: u64,
     ticket: u64,
     log: Vec<Append>,

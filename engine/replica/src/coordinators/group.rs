@@ -8,17 +8,20 @@ use std::time::Duration;
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_config::{AssignorKind, BrokerConfig, ConsumerGroupConfig};
-use sakia_coordinator::group::consumer::ConsumerEvent;
+use sakia_coordinator::group::consumer::ConsumerConfig;
 use sakia_coordinator::group::consumer::assignor::Assignor;
-use sakia_coordinator::group::consumer::metadata::{
-    ClientPrincipal, EffectiveGroupConfig, MetadataSource, TopicMetadata,
+use sakia_coordinator::group::metadata::{
+    ClientPrincipal, EffectiveGroupConfig, GroupType, MetadataSource, TopicMetadata,
 };
-use sakia_coordinator::group::{GroupConfig, GroupCoordinator, GroupCounts};
+use sakia_coordinator::group::share::finish_state_change;
+use sakia_coordinator::group::streams::StreamsConfig;
+use sakia_coordinator::group::{GroupCommand, GroupConfig, GroupCoordinator, GroupCounts};
 use sakia_coordinator::{Effects, StateBudget};
 use sakia_io::{Instant, blocking_clock, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metrics::LimitGauge;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, TopicId, TopicIdPartition};
 use sakia_security::Principal;
 use sakia_security::authorizer::{AclWatcher, Authorizer, Requester};
@@ -110,7 +113,17 @@ impl MetadataSource for ImageMetadata {
         now < *self.match_deadline.get_or_init(|| now + MATCH_TIME_MAX)
     }
 
-    fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig {
+    fn version(&self) -> i64 {
+        self.image.index.get()
+    }
+
+    fn leader_rack(&self, key: &TopicIdPartition) -> Option<String> {
+        let leader = self.image.topic(&key.topic_id)?.partitions.get(key.partition.index())?.leader?;
+        self.image.brokers.get(&leader)?.rack.clone()
+    }
+
+    /// The broker serves no API that creates a share group or a streams group, so it has no configs for them.
+    fn group_config(&self, _group_type: GroupType, group_id: &str) -> EffectiveGroupConfig {
         let overridden = self.image.group_configs(group_id).map(|overrides| self.defaults.with_overrides(overrides));
         let config = overridden.as_ref().unwrap_or(&self.defaults);
         EffectiveGroupConfig {
@@ -118,10 +131,19 @@ impl MetadataSource for ImageMetadata {
             heartbeat_interval: config.heartbeat_interval,
             assignment_interval: config.assignment_interval,
             max_size: config.max_size,
-            assignors: self.assignors.clone(),
-            allows_upgrade: config.migration_policy.allows_upgrade(),
-            allows_downgrade: config.migration_policy.allows_downgrade(),
         }
+    }
+
+    fn consumer_config(&self) -> ConsumerConfig {
+        ConsumerConfig {
+            assignors: self.assignors.clone(),
+            allows_upgrade: self.defaults.migration_policy.allows_upgrade(),
+            allows_downgrade: self.defaults.migration_policy.allows_downgrade(),
+        }
+    }
+
+    fn streams_config(&self, _group_id: &str) -> StreamsConfig {
+        StreamsConfig::default()
     }
 
     fn acl_version(&self) -> Option<u64> {
@@ -188,14 +210,20 @@ impl CoordinatorHost for GroupHost {
         self.commit_timeout_gauge.record(millis(elapsed).min(timeout_ms - 1), timeout_ms);
     }
 
-    fn execute(runtime: &Rc<GroupRuntime>, _coordinator: CoordinatorId, event: ConsumerEvent) {
-        match event {
-            ConsumerEvent::Rebalanced => runtime.host.rebalances.update(|count| count + 1),
-            ConsumerEvent::MemberTimedOut { group_id, member_id, timeout } => {
+    fn execute(runtime: &Rc<GroupRuntime>, id: CoordinatorId, command: GroupCommand) {
+        match command {
+            GroupCommand::CountRebalance(_) => runtime.host.rebalances.update(|count| count + 1),
+            GroupCommand::LogTimeout { group_id, member_id, timeout } => {
                 info!(group = ?group_id, member = ?member_id, "removed a group member after its {timeout} timeout");
             }
-            ConsumerEvent::Converted { group_id, group_type } => {
+            GroupCommand::LogConversion { group_id, group_type } => {
                 info!(group = ?group_id, "converted a group to a {group_type} group")
+            }
+            // The broker hosts no share coordinator, and has a share group only if a later release has stored one.
+            GroupCommand::ChangeShareState { group_id, .. } => {
+                runtime.update(id, OperationCost::Scan, move |coordinator, clock| {
+                    finish_state_change(coordinator, &group_id, Err(ErrorCode::UnsupportedVersion), clock)
+                });
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Metrics of the coordinators.
 
 use sakia_coordinator::group::classic::State;
+use sakia_coordinator::group::metadata::GroupType;
 use sakia_coordinator::group::{GroupCounts, GroupLimitGauges, GroupState};
 use sakia_metrics::{Counter, Gauges, LimitGauge, Registry, declare_metrics, metric};
 
@@ -26,7 +27,7 @@ declare_metrics! {
         /// Classic groups coordinated by this broker.
         groups: Gauges = summed_over_shards("kafka_coordinator_group_groupmetadatamanager_numgroups")
             .kafka("kafka.coordinator.group:type=GroupMetadataManager,name=NumGroups"),
-        /// Groups coordinated by this broker, by protocol: `classic` or `consumer`.
+        /// Groups coordinated by this broker, by protocol, such as `classic` or `consumer`.
         by_protocol: Gauges = metric("kafka_server_group_coordinator_metrics_group_count")
             .labels(&["protocol"])
             .kafka("kafka.server:type=group-coordinator-metrics,name=group-count"),
@@ -56,6 +57,7 @@ fn group_limit_gauges(registry: &Registry) -> GroupLimitGauges {
         classic_group_size: limits.gauge("group.max.size"),
         consumer_group_size: limits.gauge("group.consumer.max.size"),
         offset_metadata_bytes: limits.gauge("offset.metadata.max.bytes"),
+        ..GroupLimitGauges::default()
     }
 }
 
@@ -77,7 +79,7 @@ impl CoordinatorMetrics {
         for state in GroupState::all() {
             let change = count(counts, state) - count(previous, state);
             self.by_protocol.with(&[state.group_type()]).add(change);
-            if let GroupState::Consumer(_) = state {
+            if let GroupState::Modern(GroupType::Consumer, _) = state {
                 self.consumer_groups.with(&[&state.name().to_ascii_lowercase()]).add(change);
             }
         }

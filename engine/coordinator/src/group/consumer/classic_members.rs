@@ -12,11 +12,12 @@ use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupRespons
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
 use super::classic_protocol::{read_subscription, write_assignment};
-use super::heartbeat::ClientIdentity;
-use super::member::{ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, MemberState};
-use super::{CONSUMER, ConsumerGroup, GroupUpdate, MEMBER_BYTES};
+use super::{CONSUMER, ClassicMetadata, ConsumerDetails, ConsumerGroup, ConsumerMember, ConsumerMemberMetadata};
 use crate::group::classic::join::copy_protocols;
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX, PROTOCOLS_MAX};
+use crate::group::modern::heartbeat::ClientIdentity;
+use crate::group::modern::member::MemberState;
+use crate::group::modern::update::GroupUpdate;
 use crate::group::request::join_error_response;
 use crate::state_machine::millis;
 
@@ -37,13 +38,14 @@ impl ConsumerGroup {
         member_uuid: Uuid,
         update: &mut GroupUpdate<'_>,
     ) -> Result<JoinGroupResponse, ErrorCode> {
-        if !update.config.allows_upgrade && !update.config.allows_downgrade {
+        let config = update.topics.source().consumer_config();
+        if !config.allows_upgrade && !config.allows_downgrade {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
         let is_new = request.member_id.is_empty();
         let member_id = if is_new { member_uuid.to_string() } else { request.member_id.clone() };
         let instance_id = request.group_instance_id.as_deref();
-        self.check_capacity(&member_id, update)?;
+        self.check_capacity(&member_id, instance_id, update)?;
         self.check_protocols(&request)?;
         if member_id.len().max(instance_id.map_or(0, str::len)) > CONSUMER_ID_BYTES_MAX {
             return Err(ErrorCode::InvalidRequest);
@@ -57,10 +59,10 @@ impl ConsumerGroup {
         let preferred = &request.protocols[0];
         let subscription =
             read_subscription(&preferred.metadata, update.topics).map_err(|_| ErrorCode::UnknownServerError)?;
-        let previous = self.known_metadata(&member_id, instance_id);
         let nothing = ConsumerMemberMetadata::default();
-        let known = previous.unwrap_or(&nothing);
+        let known = self.known_metadata(&member_id, instance_id).unwrap_or(&nothing);
         let session_timeout = millis(request.session_timeout_ms);
+        let classic = ClassicMetadata { session_timeout, protocols: copy_protocols(request.protocols.clone()) };
         let metadata = ConsumerMemberMetadata {
             instance_id: request.group_instance_id.clone().or_else(|| known.instance_id.clone()),
             rack_id: subscription.rack_id.or_else(|| known.rack_id.clone()),
@@ -73,11 +75,9 @@ impl ConsumerGroup {
                 ..0 => request.session_timeout_ms,
                 timeout_ms => timeout_ms,
             },
-            assignor: known.assignor.clone(),
-            classic: Some(ClassicMetadata { session_timeout, protocols: copy_protocols(request.protocols.clone()) }),
+            details: ConsumerDetails { assignor: known.details.assignor.clone(), classic: Some(classic) },
         };
-        let member_bytes = if previous.is_some() { 0 } else { MEMBER_BYTES + member_id.len() };
-        update.check_memory(member_bytes + metadata.bytes().saturating_sub(known.bytes()))?;
+        self.check_memory_for(&member_id, instance_id, &metadata, update)?;
 
         update.may_downgrade = instance_id.is_some_and(|instance_id| self.static_members.contains_key(instance_id));
         self.admit(&member_id, if is_new { instance_id } else { None }, update);
@@ -98,7 +98,7 @@ impl ConsumerGroup {
     /// Requires a protocol that all classic members support, so that the group can become a classic group again.
     fn check_protocols(&self, request: &JoinGroupRequest) -> Result<(), ErrorCode> {
         let is_common = |candidate: &JoinGroupRequestProtocol| {
-            let mut classic = self.members.values().filter_map(|member| member.metadata.classic.as_ref());
+            let mut classic = self.members.values().filter_map(|member| member.metadata.details.classic.as_ref());
             classic.all(|classic| classic.protocols.iter().any(|protocol| protocol.name == candidate.name))
         };
         let is_supported = request.protocol_type == CONSUMER
@@ -117,7 +117,7 @@ impl ConsumerGroup {
         update: &GroupUpdate<'_>,
     ) -> Result<(&ConsumerMember, &JoinGroupRequestProtocol), ErrorCode> {
         let member = self.member(member_id, instance_id, &update.group_id)?;
-        let protocol = member.metadata.classic.as_ref().and_then(|classic| classic.protocols.first());
+        let protocol = member.metadata.details.classic.as_ref().and_then(|classic| classic.protocols.first());
         let protocol = protocol.ok_or(ErrorCode::UnknownMemberId)?;
         if member.current.epoch == generation { Ok((member, protocol)) } else { Err(ErrorCode::IllegalGeneration) }
     }
@@ -135,7 +135,7 @@ impl ConsumerGroup {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
         // A member that must revoke partitions learns which ones from this response.
-        if member.current.epoch < self.assignment_epoch && member.current.state != MemberState::UnrevokedPartitions {
+        if member.current.epoch < self.assignment_epoch && member.current.state != MemberState::Unrevoked {
             return Err(self.request_rejoin(&request.member_id, update));
         }
         let assigned = member.current.assigned.keys().copied().collect();
@@ -162,8 +162,8 @@ impl ConsumerGroup {
         let can_advance = match current.state {
             _ if current.epoch < self.assignment_epoch => true,
             MemberState::Stable => false,
-            MemberState::UnrevokedPartitions => true,
-            MemberState::UnreleasedPartitions => {
+            MemberState::Unrevoked => true,
+            MemberState::Unreleased => {
                 target.iter().all(|key| current.assigned.contains_key(key) || !self.owners.contains_key(key))
             }
         };

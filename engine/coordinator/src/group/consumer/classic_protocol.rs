@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use sakia_protocol::codec::{Reader, WireError, Writer};
 
-use super::member::{Partitions, by_topic, of_topic};
-use super::metadata::TopicCatalog;
+use crate::group::metadata::TopicCatalog;
+use crate::group::modern::partitions::{Partitions, by_topic, of_topic};
 
 const VERSION_MAX: i16 = 3;
 

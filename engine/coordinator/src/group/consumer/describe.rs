@@ -2,9 +2,10 @@
 
 use sakia_protocol::messages::consumer_group_describe::{Assignment, DescribedGroup, Member, TopicPartitions};
 
-use super::member::{Partitions, by_topic};
-use super::metadata::TopicCatalog;
-use super::{ConsumerGroup, GroupUpdate};
+use super::ConsumerGroup;
+use crate::group::metadata::TopicCatalog;
+use crate::group::modern::partitions::{Partitions, by_topic};
+use crate::group::modern::update::GroupUpdate;
 
 pub(super) fn describe(group: &ConsumerGroup, update: &GroupUpdate<'_>) -> DescribedGroup {
     let members = group.members.iter().map(|(member_id, member)| Member {
@@ -25,7 +26,7 @@ pub(super) fn describe(group: &ConsumerGroup, update: &GroupUpdate<'_>) -> Descr
         group_state: group.state().name().to_owned(),
         group_epoch: group.epoch,
         assignment_epoch: group.assignment_epoch,
-        assignor_name: group.assignor(&update.config).name().to_owned(),
+        assignor_name: group.assignor(update).name().to_owned(),
         members: members.collect(),
         ..Default::default()
     }

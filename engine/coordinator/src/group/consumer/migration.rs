@@ -9,19 +9,21 @@ use sakia_protocol::api::error::ErrorCode;
 
 use super::classic_members::protocol_bytes;
 use super::classic_protocol::{read_assignment, read_subscription, write_assignment};
-use super::member::{
-    AssignedPartitions, ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, CurrentAssignment, MemberState,
-    Partitions,
-};
-use super::subscriptions::MatchMemory;
-use super::{CONSUMER, ConsumerEvent, ConsumerGroup, ConsumerState, GroupUpdate, Rejection};
+use super::{CONSUMER, ClassicMetadata, ConsumerDetails, ConsumerGroup, ConsumerMember, ConsumerMemberMetadata};
 use crate::CoordinatorRecord;
 use crate::group::classic::member::Member;
 use crate::group::classic::{ClassicGroup, State};
 use crate::group::context::GroupContext;
+use crate::group::dispatch::end_classic_group;
 use crate::group::limits::{DOWNGRADE_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
 use crate::group::membership::CLASSIC;
-use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
+use crate::group::modern::ModernState;
+use crate::group::modern::member::{Assigned, CurrentAssignment, MemberState};
+use crate::group::modern::partitions::Partitions;
+use crate::group::modern::subscriptions::MatchMemory;
+use crate::group::modern::update::{GroupUpdate, Rejection};
+use crate::group::records::{GroupMetadata, MemberMetadata};
+use crate::group::request::GroupCommand;
 use crate::state_machine::to_millis;
 
 /// Builds the consumer group that would replace a classic group.
@@ -33,7 +35,7 @@ pub(super) fn upgraded(classic: &ClassicGroup, update: &GroupUpdate<'_>) -> Resu
         let message = format!("Cannot upgrade classic group {} to consumer group because {reason}", update.group_id);
         Rejection::new(ErrorCode::GroupIdNotFound, message)
     };
-    if !update.config.allows_upgrade {
+    if !update.topics.source().consumer_config().allows_upgrade {
         return Err(reject("online upgrade is disabled."));
     }
     if classic.protocol_type.as_deref() != Some(CONSUMER) {
@@ -48,7 +50,7 @@ pub(super) fn upgraded(classic: &ClassicGroup, update: &GroupUpdate<'_>) -> Resu
         group.insert_member(member_id.clone(), member, update.topics);
     }
     group.subscriptions.refresh(update.topics, &mut MatchMemory::new(&update.broker_config.memory));
-    group.metadata_hash = (classic.state == State::Stable).then(|| group.subscriptions.hash());
+    group.metadata_hash = (classic.state == State::Stable).then(|| group.input_hash());
     group.verify_target();
     Ok(group)
 }
@@ -73,6 +75,7 @@ fn upgraded_member(
     let selected = member.protocols.iter().find(|protocol| Some(&protocol.name) == group.protocol.as_ref());
     let protocol = selected.or(member.protocols.first()).ok_or(MALFORMED)?;
     let subscription = read_subscription(&protocol.metadata, update.topics).map_err(|_| MALFORMED)?;
+    let classic = ClassicMetadata { session_timeout: member.session_timeout, protocols: member.protocols.clone() };
     let metadata = ConsumerMemberMetadata {
         instance_id: member.instance_id.clone(),
         rack_id: subscription.rack_id,
@@ -80,16 +83,16 @@ fn upgraded_member(
         client_host: member.client_host.clone(),
         topics: subscription.topics,
         rebalance_timeout_ms: to_millis(member.rebalance_timeout),
-        classic: Some(ClassicMetadata { session_timeout: member.session_timeout, protocols: member.protocols.clone() }),
+        details: ConsumerDetails { assignor: None, classic: Some(classic) },
         ..Default::default()
     };
     let epoch = group.generation;
     let assigned = partitions.iter().map(|partition| (*partition, epoch)).collect();
     // A cooperative member may still consume what its latest assignment took away. It joins again once it has stopped.
-    let revoking: AssignedPartitions = subscription.owned.difference(&partitions).map(|key| (*key, epoch)).collect();
-    let state = if revoking.is_empty() { MemberState::Stable } else { MemberState::UnrevokedPartitions };
+    let revoking: Assigned<_> = subscription.owned.difference(&partitions).map(|key| (*key, epoch)).collect();
+    let state = if revoking.is_empty() { MemberState::Stable } else { MemberState::Unrevoked };
     let current = CurrentAssignment { epoch, previous_epoch: epoch, state, assigned, revoking };
-    let mut upgraded = ConsumerMember { metadata, current, target: partitions, ..Default::default() };
+    let mut upgraded = ConsumerMember::new(metadata, current, partitions);
     upgraded.renew_session(update.clock.now, update.config.session_timeout);
     Ok(upgraded)
 }
@@ -101,28 +104,24 @@ pub(super) fn upgrade(
     update: &mut GroupUpdate<'_>,
     context: &mut GroupContext<'_>,
 ) {
-    classic.fail_requests(ErrorCode::RebalanceInProgress, context);
-    context.pending.discard_assignment(&update.group_id);
-    if !classic.is_unused() {
-        update.records.push(GroupRecord::Group { group_id: update.group_id.clone(), state: None });
-    }
+    end_classic_group(classic, update, context);
     update.write(group.epoch_record());
     update.write(group.assignment_epoch_record());
     group.members.iter().flat_map(|(id, member)| member.records(id)).for_each(|record| update.write(record));
     if !group.is_empty() {
-        update.events.push(ConsumerEvent::Converted { group_id: update.group_id.clone(), group_type: CONSUMER });
+        update.commands.push(GroupCommand::LogConversion { group_id: update.group_id.clone(), group_type: CONSUMER });
     }
 }
 
 /// Writes and returns the classic group that replaces a consumer group, if all members are classic and the config
 /// allows it.
-pub(super) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max_size: usize) -> Option<ClassicGroup> {
-    if !update.config.allows_downgrade || !(1..=max_size).contains(&group.members.len()) {
+pub(crate) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max_size: usize) -> Option<ClassicGroup> {
+    if !update.topics.source().consumer_config().allows_downgrade || !(1..=max_size).contains(&group.members.len()) {
         return None;
     }
     let members = group.members.iter().map(|(member_id, ConsumerMember { metadata, .. })| {
         Some(MemberMetadata {
-            session_timeout: metadata.classic.as_ref()?.session_timeout,
+            session_timeout: metadata.details.classic.as_ref()?.session_timeout,
             member_id: member_id.clone(),
             instance_id: metadata.instance_id.clone(),
             client_id: metadata.client_id.clone(),
@@ -134,7 +133,7 @@ pub(super) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max
     });
     // An unfinished reconciliation continues as a classic rebalance. Such a group is stored without a leader, which
     // tells a coordinator that loads it to rebalance as well.
-    let is_stable = group.state() == ConsumerState::Stable;
+    let is_stable = group.state() == ModernState::Stable;
     let mut classic = ClassicGroup::restore(GroupMetadata {
         protocol_type: CONSUMER.to_owned(),
         generation: group.assignment_epoch,
@@ -144,7 +143,7 @@ pub(super) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max
         members: members.collect::<Option<_>>()?,
     });
     for (member, consumer) in classic.members.values_mut().zip(group.members.values()) {
-        member.protocols = consumer.metadata.classic.as_ref()?.protocols.clone();
+        member.protocols = consumer.metadata.details.classic.as_ref()?.protocols.clone();
     }
     let protocol = classic.select_protocol()?;
     for (member, consumer) in classic.members.values_mut().zip(group.members.values()) {
@@ -161,7 +160,7 @@ pub(super) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max
     }
     update.records.extend(group.tombstones(&update.group_id));
     update.records.push(record);
-    update.events.push(ConsumerEvent::Converted { group_id: update.group_id.clone(), group_type: CLASSIC });
+    update.commands.push(GroupCommand::LogConversion { group_id: update.group_id.clone(), group_type: CLASSIC });
     classic.resume(update.clock.now);
     Some(classic)
 }

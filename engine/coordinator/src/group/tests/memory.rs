@@ -232,6 +232,7 @@ fn size_of_groups_and_metadata_is_reported() {
         classic_group_size: limits.gauge("classic"),
         consumer_group_size: limits.gauge("consumer"),
         offset_metadata_bytes: limits.gauge("metadata"),
+        ..GroupLimitGauges::default()
     };
     let mut harness = Harness::with(GroupConfig { group_size_max: 2, gauges, ..GroupConfig::default() });
     harness.commit_all(offsets(GROUP, 0..1, &"x".repeat(4096)));

@@ -108,7 +108,7 @@ fn older_values_are_read() {
 fn tombstones_are_decoded_and_unknown_record_types_skipped() {
     let tombstone = GroupRecord::decode(&Bytes::from_static(GROUP_KEY), None);
     assert_eq!(tombstone, Ok(Some(GroupRecord::Group { group_id: "g".to_owned(), state: None })));
-    for kind in (9..=23_u8).chain([4]) {
+    for kind in [4, 9, 16, 18, 24] {
         assert_eq!(decode(&[0, kind, 9, 9], b"whatever"), Ok(None));
     }
 }

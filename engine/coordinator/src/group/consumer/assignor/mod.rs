@@ -11,8 +11,8 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use super::member::Partitions;
-use super::metadata::TopicMetadata;
+use crate::group::metadata::TopicMetadata;
+use crate::group::modern::partitions::Partitions;
 
 /// An algorithm that computes target assignments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

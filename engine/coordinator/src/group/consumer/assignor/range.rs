@@ -1,7 +1,7 @@
 //! The range assignor, which gives the same results as Kafka's.
 
 use super::{Subscriber, subscribers_by_topic};
-use crate::group::consumer::member::{Partitions, of_topic};
+use crate::group::modern::partitions::{Partitions, of_topic};
 
 pub(super) fn assign(members: &[Subscriber<'_>]) -> Vec<Partitions> {
     // Static members come first and are ordered by instance ID, so that a restart does not move their ranges.

@@ -1,7 +1,7 @@
 use sakia_protocol::ids::Uuid;
 
 use super::*;
-use crate::group::consumer::member::{by_topic, of_topic};
+use crate::group::modern::partitions::{by_topic, of_topic};
 use crate::group::tests::Random;
 
 fn topic(number: usize, partitions: usize) -> TopicMetadata {

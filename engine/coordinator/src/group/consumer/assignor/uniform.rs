@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use sakia_protocol::ids::TopicId;
 
 use super::{Subscriber, subscribers_by_topic};
-use crate::group::consumer::member::{Partitions, by_topic, of_topic};
+use crate::group::modern::partitions::{Partitions, by_topic, of_topic};
 
 /// Bounds the time for step 3. Only long chains of overlapping subscriptions need more passes, and the next assignment
 /// continues where this one has stopped.

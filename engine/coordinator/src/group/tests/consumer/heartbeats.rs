@@ -1,8 +1,8 @@
 //! Tests for `ConsumerGroupHeartbeat`: validation, reconciliation, timeouts, static members and subscriptions.
 
 use super::*;
-use crate::group::consumer::metadata::TOPIC_CHANGES_MAX;
 use crate::group::consumer::validate_heartbeat;
+use crate::group::metadata::TOPIC_CHANGES_MAX;
 
 type Request = ConsumerGroupHeartbeatRequest;
 
@@ -101,8 +101,11 @@ fn member_is_removed_when_its_session_or_its_revocation_times_out() {
 #[test]
 fn group_config_sets_the_size_and_the_intervals() {
     let mut harness = Harness::new();
-    let config =
-        EffectiveGroupConfig { max_size: 2, assignment_interval: ms(1000), ..harness.metadata.consumer_config(GROUP) };
+    let config = EffectiveGroupConfig {
+        max_size: 2,
+        assignment_interval: ms(1000),
+        ..harness.metadata.group_config(GroupType::Consumer, GROUP)
+    };
     *harness.metadata.config.lock().unwrap() = config;
     assert_eq!(harness.consumer_heartbeat(joining("a")).heartbeat_interval_ms, 5000);
     assert_eq!(harness.accepted(joining("b")), (2, Some(vec![])));
@@ -315,4 +318,14 @@ fn regex_does_not_match_topics_that_the_acls_hide() {
     assert_eq!(assigned, None);
     harness.metadata.denied.lock().unwrap().insert("t".to_owned());
     assert_eq!(harness.accepted(heartbeat("a", epoch)).1, Some(vec![]));
+}
+
+#[test]
+fn static_member_is_replaced_even_if_the_group_is_full() {
+    let mut harness = Harness::new();
+    harness.metadata.config.lock().unwrap().max_size = 1;
+    harness.accepted(as_instance("i", joining("a")));
+    harness.accepted(as_instance("i", heartbeat("a", -2)));
+    assert_eq!(harness.rejected(as_instance("other", joining("b"))), ErrorCode::GroupMaxSizeReached);
+    assert_eq!(harness.accepted(as_instance("i", joining("b"))), (2, Some(vec![0, 1, 2, 3])));
 }

@@ -66,7 +66,7 @@ fn failed_upgrade_leaves_the_classic_group_unchanged() {
     assert_eq!(harness.rejected(heartbeat("a", 1)), ErrorCode::GroupIdNotFound);
     harness.metadata.config.lock().unwrap().max_size = 1;
     assert_eq!(harness.rejected(joining("a")), ErrorCode::GroupMaxSizeReached);
-    harness.metadata.config.lock().unwrap().allows_upgrade = false;
+    harness.metadata.consumer_config.lock().unwrap().allows_upgrade = false;
     assert_eq!(harness.rejected(joining("a")), ErrorCode::GroupIdNotFound);
     assert_eq!(harness.state(), (State::Stable, 1));
 }
@@ -82,13 +82,13 @@ fn upgrade_fails_pending_requests_of_the_classic_group() {
 #[test]
 fn classic_members_stay_in_a_consumer_group_if_downgrades_are_disabled() {
     let (mut harness, classic) = Harness::classic_consumer(None);
-    harness.metadata.config.lock().unwrap().allows_downgrade = false;
+    harness.metadata.consumer_config.lock().unwrap().allows_downgrade = false;
     harness.accepted(joining("z"));
     assert_eq!(harness.rejoin(&classic, &[]), (2, vec![0, 1]));
     assert_eq!(harness.leave("z", None), ErrorCode::None);
     assert_eq!(harness.heartbeat(&classic, None, 2), ErrorCode::RebalanceInProgress);
     assert_eq!(harness.rejoin(&classic, &[]), (3, vec![0, 1, 2, 3]));
-    harness.metadata.config.lock().unwrap().allows_upgrade = false;
+    harness.metadata.consumer_config.lock().unwrap().allows_upgrade = false;
     let ticket = harness.join_new();
     assert_eq!(error(&harness.expect_join(ticket)), ErrorCode::InconsistentGroupProtocol);
 }
@@ -139,12 +139,9 @@ fn static_member_changes_its_protocol_without_a_rebalance() {
 #[test]
 fn empty_group_changes_its_type_under_any_policy() {
     let (mut harness, classic) = Harness::classic_consumer(None);
-    let config = EffectiveGroupConfig {
-        allows_upgrade: false,
-        allows_downgrade: false,
-        ..harness.metadata.consumer_config(GROUP)
-    };
-    *harness.metadata.config.lock().unwrap() = config;
+    let config =
+        ConsumerConfig { allows_upgrade: false, allows_downgrade: false, ..harness.metadata.consumer_config() };
+    *harness.metadata.consumer_config.lock().unwrap() = config;
     harness.leave(&classic, None);
     harness.accepted(joining("a"));
     harness.accepted(heartbeat("a", -1));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use sakia_protocol::codec::{Reader, Writer};
-use sakia_protocol::ids::TopicId;
+use sakia_protocol::ids::{TopicId, TopicIdPartition};
 use sakia_protocol::messages::consumer_group_describe::DescribedGroup;
 use sakia_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
@@ -18,16 +18,24 @@ use sakia_protocol::messages::consumer_group_heartbeat::{
 use usize_cast::FromUsize;
 
 use super::*;
+use crate::group::consumer::ConsumerConfig;
 use crate::group::consumer::assignor::Assignor;
-use crate::group::consumer::metadata::{EffectiveGroupConfig, MetadataSource, TopicMetadata};
+use crate::group::metadata::{EffectiveGroupConfig, GroupType, MetadataSource, TopicMetadata};
+use crate::group::streams::StreamsConfig;
 
 /// The ID of the topic `t`, which has four partitions at first.
-const TOPIC_ID: TopicId = Uuid::from_bytes([1; 16]);
+pub(super) const TOPIC_ID: TopicId = Uuid::from_bytes([1; 16]);
 
 /// Topics and a config that tests can change.
 pub(super) struct FakeMetadata {
     topics: Mutex<BTreeMap<String, TopicMetadata>>,
-    config: Mutex<EffectiveGroupConfig>,
+    pub(super) config: Mutex<EffectiveGroupConfig>,
+    consumer_config: Mutex<ConsumerConfig>,
+    pub(super) streams_config: Mutex<StreamsConfig>,
+    /// The rack that leads each partition index of all topics.
+    pub(super) leader_racks: Mutex<Vec<&'static str>>,
+    /// Tests must increment this when they change a config or a rack.
+    pub(super) version: Mutex<i64>,
     /// How often all topics were read.
     scans: Mutex<usize>,
     /// How many more times `has_time_to_match` returns true.
@@ -45,6 +53,8 @@ impl FakeMetadata {
             heartbeat_interval: ms(5000),
             assignment_interval: Duration::ZERO,
             max_size: usize::MAX,
+        };
+        let consumer_config = ConsumerConfig {
             assignors: Arc::new([Assignor::Uniform, Assignor::Range]),
             allows_upgrade: true,
             allows_downgrade: true,
@@ -53,6 +63,10 @@ impl FakeMetadata {
         Arc::new(Self {
             topics: Mutex::new(topics),
             config: Mutex::new(config),
+            consumer_config: Mutex::new(consumer_config),
+            streams_config: Mutex::default(),
+            leader_racks: Mutex::default(),
+            version: Mutex::new(0),
             scans: Mutex::new(0),
             time_checks_left: Mutex::new(usize::MAX),
             denied: Mutex::default(),
@@ -82,8 +96,24 @@ impl MetadataSource for FakeMetadata {
         left.checked_sub(1).map(|fewer| *left = fewer).is_some()
     }
 
-    fn consumer_config(&self, _group_id: &str) -> EffectiveGroupConfig {
-        self.config.lock().unwrap().clone()
+    fn version(&self) -> i64 {
+        *self.version.lock().unwrap()
+    }
+
+    fn leader_rack(&self, partition: &TopicIdPartition) -> Option<String> {
+        self.leader_racks.lock().unwrap().get(partition.partition.index()).map(|rack| (*rack).to_owned())
+    }
+
+    fn group_config(&self, _group_type: GroupType, _group_id: &str) -> EffectiveGroupConfig {
+        *self.config.lock().unwrap()
+    }
+
+    fn consumer_config(&self) -> ConsumerConfig {
+        self.consumer_config.lock().unwrap().clone()
+    }
+
+    fn streams_config(&self, _group_id: &str) -> StreamsConfig {
+        self.streams_config.lock().unwrap().clone()
     }
 
     fn acl_version(&self) -> Option<u64> {
@@ -94,6 +124,17 @@ impl MetadataSource for FakeMetadata {
         *self.acl_checks.lock().unwrap() += 1;
         topics & &*self.denied.lock().unwrap()
     }
+}
+
+/// Checks a record's encoding, and that every truncation of its value is rejected. `ID` stands for [`TOPIC_ID`].
+pub(super) fn assert_bytes(record: &GroupRecord, key: &str, value: &str) {
+    let [key, value] = [key, value].map(|text| {
+        let text = text.replace("ID", &"01".repeat(16));
+        (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect::<Bytes>()
+    });
+    assert_eq!((record.key(), record.value()), (Ok(key.clone()), Ok(Some(value.clone()))));
+    assert_eq!(GroupRecord::decode(&key, Some(&value)), Ok(Some(record.clone())));
+    assert!((0..value.len()).all(|len| GroupRecord::decode(&key, Some(&value.slice(..len))).is_err()));
 }
 
 /// A heartbeat that reports no changes.
@@ -197,6 +238,7 @@ impl Harness {
         let topic =
             (partitions > 0).then(|| (name.to_owned(), TopicMetadata { id: Uuid::from_bytes([id; 16]), partitions }));
         self.metadata.topics.lock().unwrap().extend(topic);
+        *self.metadata.version.lock().unwrap() += 1;
         self.coordinator.on_topic_changed(name);
     }
 
@@ -218,7 +260,7 @@ impl Harness {
         latest.into_values().filter(|record| record.value().unwrap().is_some()).cloned().collect()
     }
 
-    fn replace_log(&mut self, records: Vec<GroupRecord>) {
+    pub(super) fn replace_log(&mut self, records: Vec<GroupRecord>) {
         self.log = vec![Append { number: crate::AppendNumber(0), kind: AppendKind::Plain, records }];
     }
 }

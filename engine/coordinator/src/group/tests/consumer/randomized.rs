@@ -159,9 +159,9 @@ impl Workload {
         let config = EffectiveGroupConfig {
             session_timeout: ms(SESSION_MS),
             assignment_interval: ms(seed % 2 * 1000),
-            allows_downgrade: !seed.is_multiple_of(5),
-            ..harness.metadata.consumer_config(GROUP)
+            ..harness.metadata.group_config(GroupType::Consumer, GROUP)
         };
+        harness.metadata.consumer_config.lock().unwrap().allows_downgrade = !seed.is_multiple_of(5);
         *harness.metadata.config.lock().unwrap() = config;
         harness.pause_appends();
         harness.set_topic("t", 1, 12);
@@ -309,8 +309,8 @@ fn partitions_never_have_two_owners_and_the_group_converges() {
             workload.harness.events
         });
         for event in run.unwrap_or_else(|_| panic!("seed {seed} failed")) {
-            upgrades += usize::from(matches!(event, ConsumerEvent::Converted { group_type: "consumer", .. }));
-            downgrades += usize::from(matches!(event, ConsumerEvent::Converted { group_type: "classic", .. }));
+            upgrades += usize::from(matches!(event, GroupCommand::LogConversion { group_type: "consumer", .. }));
+            downgrades += usize::from(matches!(event, GroupCommand::LogConversion { group_type: "classic", .. }));
         }
     }
     assert!(upgrades > 100 && downgrades > 100, "only {upgrades} upgrades and {downgrades} downgrades were tested");

@@ -3,13 +3,9 @@
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 
 use super::*;
-use crate::group::consumer::member::{ClassicMetadata, ConsumerMemberMetadata, CurrentAssignment, MemberState};
-use crate::group::consumer::records::ConsumerGroupRecord;
-
-fn hex(text: &str) -> Bytes {
-    let text = text.replace("ID", &"01".repeat(16));
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
-}
+use crate::group::consumer::{ClassicMetadata, ConsumerDetails, ConsumerMemberMetadata};
+use crate::group::modern::member::{CurrentAssignment, MemberState};
+use crate::group::modern::records::ModernRecord;
 
 /// The bytes are those that Apache Kafka 4.3.1 writes.
 #[test]
@@ -22,43 +18,40 @@ fn records_have_kafkas_bytes_and_truncated_values_are_rejected() {
         client_host: "/h".to_owned(),
         topics: ["t".to_owned()].into(),
         rebalance_timeout_ms: 9,
-        assignor: Some("range".to_owned()),
-        classic: Some(ClassicMetadata { session_timeout: ms(8), protocols }),
+        details: ConsumerDetails {
+            assignor: Some("range".to_owned()),
+            classic: Some(ClassicMetadata { session_timeout: ms(8), protocols }),
+        },
         ..Default::default()
     });
     let assignment = Some(CurrentAssignment {
         epoch: 5,
         previous_epoch: 4,
-        state: MemberState::UnrevokedPartitions,
+        state: MemberState::Unrevoked,
         assigned: [(key(0), 3), (key(2), 5)].into(),
         revoking: [(key(1), 2)].into(),
     });
     let cases = [
-        (ConsumerGroupRecord::GroupEpoch(Some((5, 7))), "0003000167", "0000000000050100080000000000000007"),
-        (ConsumerGroupRecord::AssignmentEpoch(Some((5, 0))), "0006000167", "00000000000500"),
+        (ModernRecord::GroupEpoch(Some((5, 7))), "0003000167", "0000000000050100080000000000000007"),
+        (ModernRecord::AssignmentEpoch(Some((5, 0))), "0006000167", "00000000000500"),
         (
-            ConsumerGroupRecord::Member { member_id: "m".to_owned(), metadata },
+            ModernRecord::Member { member_id: "m".to_owned(), metadata },
             "000500016700016d",
             "00000269000263032f6802027401000000090672616e676501000c010000000802027002780000",
         ),
         (
-            ConsumerGroupRecord::Target { member_id: "m".to_owned(), partitions: Some([key(0), key(2)].into()) },
+            ModernRecord::Target { member_id: "m".to_owned(), items: Some([key(0), key(2)].into()) },
             "000700016700016d",
             "000002ID0300000000000000020000",
         ),
         (
-            ConsumerGroupRecord::Current { member_id: "m".to_owned(), assignment },
+            ModernRecord::Current { member_id: "m".to_owned(), assignment },
             "000800016700016d",
             "000000000005000000040102ID03000000000000000201000903000000030000000502ID0200000001010005020000000200",
         ),
     ];
     for (record, key, value) in cases {
-        let record = GroupRecord::Consumer { group_id: GROUP.to_owned(), record };
-        let key = hex(key);
-        let value = hex(value);
-        assert_eq!((record.key(), record.value()), (Ok(key.clone()), Ok(Some(value.clone()))));
-        assert_eq!(GroupRecord::decode(&key, Some(&value)), Ok(Some(record)));
-        assert!((0..value.len()).all(|len| GroupRecord::decode(&key, Some(&value.slice(..len))).is_err()));
+        assert_bytes(&GroupRecord::Consumer { group_id: GROUP.to_owned(), record }, key, value);
     }
 }
 

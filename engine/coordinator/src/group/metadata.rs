@@ -1,4 +1,4 @@
-//! The cluster metadata and the configs that consumer groups depend on.
+//! The cluster metadata and the configs that groups depend on.
 //!
 //! A change of a topic is only noted here, in constant time. Each group catches up with the noted changes at its next
 //! heartbeat, so a group without members costs nothing, and a regular expression is matched only against changes.
@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 
-use super::assignor::Assignor;
+use super::consumer::ConsumerConfig;
+use super::streams::StreamsConfig;
 
 /// The number of topic changes that are remembered. A group that has missed more reads all topics again.
 pub(crate) const TOPIC_CHANGES_MAX: usize = 4096;
@@ -31,8 +32,18 @@ pub trait MetadataSource: Send + Sync {
     /// stays false for the step, and each group continues at its next heartbeat.
     fn has_time_to_match(&self) -> bool;
 
-    /// Returns the broker's config for consumer groups with the overrides of one group.
-    fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig;
+    /// Returns a value that changes with every change of the metadata, including leaders and configs.
+    fn version(&self) -> i64;
+
+    /// Returns the rack of a partition's leader, if it has a leader with a rack.
+    fn leader_rack(&self, partition: &TopicIdPartition) -> Option<String>;
+
+    /// Returns the broker's config for a type of group with the overrides of one group.
+    fn group_config(&self, group_type: GroupType, group_id: &str) -> EffectiveGroupConfig;
+
+    fn consumer_config(&self) -> ConsumerConfig;
+
+    fn streams_config(&self, group_id: &str) -> StreamsConfig;
 
     /// Returns a value that changes whenever the ACLs change, or `None` if there is no authorizer.
     fn acl_version(&self) -> Option<u64>;
@@ -56,22 +67,41 @@ pub struct TopicMetadata {
     pub partitions: i32,
 }
 
-#[derive(Clone, Debug)]
+/// The types of groups whose assignment the coordinator computes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum GroupType {
+    /// KIP-848.
+    Consumer,
+    /// KIP-932.
+    Share,
+    /// KIP-1071.
+    Streams,
+}
+
+impl GroupType {
+    pub const ALL: [Self; 3] = [Self::Consumer, Self::Share, Self::Streams];
+
+    /// Returns Kafka's name for the type, which is also the protocol type of its groups.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Consumer => "consumer",
+            Self::Share => "share",
+            Self::Streams => "streams",
+        }
+    }
+}
+
+/// The configs that every [`GroupType`] has. Their keys start with the name of the type.
+#[derive(Clone, Copy, Debug)]
 pub struct EffectiveGroupConfig {
-    /// The time without a heartbeat after which a member is removed (`consumer.session.timeout.ms`).
+    /// The time without a heartbeat after which a member is removed (`*.session.timeout.ms`).
     pub session_timeout: Duration,
-    /// The interval at which members must send heartbeats (`consumer.heartbeat.interval.ms`).
+    /// The interval at which members must send heartbeats (`*.heartbeat.interval.ms`).
     pub heartbeat_interval: Duration,
-    /// The least time between two target assignments (`consumer.assignment.interval.ms`).
+    /// The least time between two target assignments (`*.assignment.interval.ms`).
     pub assignment_interval: Duration,
-    /// The maximum number of members (`group.consumer.max.size`).
+    /// The maximum number of members (`group.*.max.size`).
     pub max_size: usize,
-    /// The assignors that members may ask for. The first is the default (`group.consumer.assignors`).
-    pub assignors: Arc<[Assignor]>,
-    /// Whether a classic group with members may become a consumer group (`group.consumer.migration.policy`).
-    pub allows_upgrade: bool,
-    /// Whether a consumer group with members may become a classic group (`group.consumer.migration.policy`).
-    pub allows_downgrade: bool,
 }
 
 /// A [`MetadataSource`] and the names of the topics that changed most recently.
@@ -88,7 +118,7 @@ impl TopicCatalog {
         self.source = source;
     }
 
-    pub(super) fn source(&self) -> &dyn MetadataSource {
+    pub(crate) fn source(&self) -> &dyn MetadataSource {
         self.source.as_deref().expect("the host sets the metadata before each call")
     }
 
@@ -100,12 +130,12 @@ impl TopicCatalog {
         self.version += 1;
     }
 
-    pub(super) fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
     /// Returns the topics that changed after `version`, or `None` if they are no longer remembered.
-    pub(super) fn changes_since(&self, version: u64) -> Option<impl Iterator<Item = &String>> {
+    pub(crate) fn changes_since(&self, version: u64) -> Option<impl Iterator<Item = &String>> {
         let count = usize::try_from(self.version - version).ok()?;
         Some(self.changed.range(self.changed.len().checked_sub(count)?..))
     }
@@ -115,7 +145,7 @@ impl TopicCatalog {
     }
 
     /// Looks up a partition by topic name and index.
-    pub(super) fn partition(&self, topic: &str, index: i32) -> Option<TopicIdPartition> {
+    pub(crate) fn partition(&self, topic: &str, index: i32) -> Option<TopicIdPartition> {
         let topic = self.source().topic(topic).filter(|topic| index < topic.partitions)?;
         Some(TopicIdPartition { topic_id: topic.id, partition: PartitionIndex::from_wire(index)? })
     }

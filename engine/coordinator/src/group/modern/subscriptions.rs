@@ -8,9 +8,10 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::topic_ref::TOPIC_NAME_LEN_MAX;
 use siphasher::sip::SipHasher13;
 
-use super::Rejection;
-use super::member::{ConsumerMember, ConsumerMemberMetadata};
-use super::metadata::{ClientPrincipal, MetadataSource, TopicCatalog, TopicMetadata};
+use super::member::{Member, MemberMetadata};
+use super::protocol::{GroupProtocol, MemberDetails};
+use super::update::Rejection;
+use crate::group::metadata::{ClientPrincipal, MetadataSource, TopicCatalog, TopicMetadata};
 use crate::memory::{NAME_BYTES, StateBudget, StateCharge, names_bytes};
 use crate::pattern::compile_full_match;
 
@@ -23,7 +24,7 @@ fn match_bytes(topic: &str) -> usize {
 const MATCH_BYTES_MAX: usize = 2 * (NAME_BYTES + TOPIC_NAME_LEN_MAX);
 
 /// Charges the matches that one operation adds, because the group itself is counted only after the operation.
-pub(super) struct MatchMemory<'a> {
+pub(crate) struct MatchMemory<'a> {
     budget: &'a StateBudget,
     charge: StateCharge,
     /// The size of the group's subscriptions, which decides whether they may use the reserve.
@@ -33,7 +34,7 @@ pub(super) struct MatchMemory<'a> {
 }
 
 impl<'a> MatchMemory<'a> {
-    pub(super) fn new(budget: &'a StateBudget) -> Self {
+    pub(crate) fn new(budget: &'a StateBudget) -> Self {
         Self { budget, charge: budget.empty_charge(), owner_bytes: 0, is_full: false }
     }
 
@@ -44,7 +45,7 @@ impl<'a> MatchMemory<'a> {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Subscriptions {
+pub(crate) struct Subscriptions {
     /// The number of members that subscribe to each topic by name.
     names: BTreeMap<String, usize>,
     patterns: BTreeMap<String, Pattern>,
@@ -179,7 +180,7 @@ impl Pattern {
 }
 
 impl Subscriptions {
-    pub(super) fn validate_regex(&self, pattern: &str) -> Result<(), Rejection> {
+    pub(crate) fn validate_regex(&self, pattern: &str) -> Result<(), Rejection> {
         if pattern.is_empty() || self.patterns.contains_key(pattern) {
             return Ok(());
         }
@@ -191,16 +192,21 @@ impl Subscriptions {
         })
     }
 
-    pub(super) fn add(&mut self, member: &ConsumerMemberMetadata, catalog: &TopicCatalog) {
+    /// Subscribes to topics by name, for a member or for the group itself.
+    pub(crate) fn add_names(&mut self, topics: &BTreeSet<String>, catalog: &TopicCatalog) {
         if self.names.is_empty() && self.patterns.is_empty() {
             self.version = catalog.version();
         }
-        self.member_bytes += member.bytes();
-        for topic in &member.topics {
+        for topic in topics {
             let members = self.names.entry(topic.clone()).or_default();
             *members += 1;
             self.is_stale |= *members == 1;
         }
+    }
+
+    pub(crate) fn add(&mut self, member: &MemberMetadata<impl MemberDetails>, catalog: &TopicCatalog) {
+        self.add_names(&member.topics, catalog);
+        self.member_bytes += member.bytes();
         if let Some(pattern) = self.patterns.get_mut(&member.regex) {
             pattern.members += 1;
         } else if !member.regex.is_empty() {
@@ -211,10 +217,15 @@ impl Subscriptions {
 
     /// Assumes that a loaded member's pattern matches those of its topics that it does not name, so that it keeps its
     /// partitions until there is time and memory to match them. An outdated target may reflect an earlier subscription.
-    pub(super) fn restore_matches(&mut self, member: &ConsumerMember, is_target_current: bool, catalog: &TopicCatalog) {
+    pub(crate) fn restore_matches<P: GroupProtocol>(
+        &mut self,
+        member: &Member<P>,
+        is_target_current: bool,
+        catalog: &TopicCatalog,
+    ) {
         let Some(pattern) = self.patterns.get_mut(&member.metadata.regex) else { return };
-        let partitions = member.current.assigned.keys().chain(member.target.iter().filter(|_| is_target_current));
-        let ids: BTreeSet<_> = partitions.map(|partition| partition.topic_id).collect();
+        let items = member.current.assigned.keys().chain(member.target.iter().filter(|_| is_target_current));
+        let ids: BTreeSet<_> = items.filter_map(P::topic_of).collect();
         let names = ids.into_iter().filter_map(|id| catalog.source().topic_name(id));
         for topic in names.filter(|topic| !member.metadata.topics.contains(topic)) {
             self.resolved_bytes += match_bytes(&topic);
@@ -222,7 +233,7 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn remove(&mut self, member: &ConsumerMemberMetadata) {
+    pub(crate) fn remove(&mut self, member: &MemberMetadata<impl MemberDetails>) {
         self.member_bytes -= member.bytes();
         for topic in &member.topics {
             let members = self.names.get_mut(topic).expect("every subscribed name is counted");
@@ -242,7 +253,7 @@ impl Subscriptions {
     }
 
     /// Catches up with changed subscriptions and changed topics, as far as the step's time and the memory allow.
-    pub(super) fn refresh(&mut self, catalog: &TopicCatalog, memory: &mut MatchMemory<'_>) {
+    pub(crate) fn refresh(&mut self, catalog: &TopicCatalog, memory: &mut MatchMemory<'_>) {
         memory.owner_bytes = self.bytes();
         match catalog.changes_since(self.version) {
             Some(changes) => self.apply_changes(&changes.collect(), catalog, memory),
@@ -268,38 +279,38 @@ impl Subscriptions {
     }
 
     /// Returns whether the group needs a new epoch although its hash may be unchanged, and resets that.
-    pub(super) fn take_needs_new_epoch(&mut self) -> bool {
+    pub(crate) fn take_needs_new_epoch(&mut self) -> bool {
         std::mem::take(&mut self.needs_new_epoch)
     }
 
     /// Returns whether neither [`Self::refresh`] nor [`Self::hide_denied_matches`] has anything to do.
-    pub(super) fn is_current(&self, catalog: &TopicCatalog) -> bool {
+    pub(crate) fn is_current(&self, catalog: &TopicCatalog) -> bool {
         let acl_version = catalog.source().acl_version();
         // Without an authorizer, no pattern ever has a version.
         let is_current = |pattern: &Pattern| pattern.is_complete() && pattern.acl_version == acl_version;
         !self.is_stale && self.version == catalog.version() && self.patterns.values().all(is_current)
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.patterns.values().all(Pattern::is_complete)
     }
 
-    pub(super) fn has_patterns(&self) -> bool {
+    pub(crate) fn has_patterns(&self) -> bool {
         !self.patterns.is_empty()
     }
 
     /// Returns the number of topic changes that the next refresh reads.
-    pub(super) fn missed_changes(&self, catalog: &TopicCatalog) -> usize {
+    pub(crate) fn missed_changes(&self, catalog: &TopicCatalog) -> usize {
         catalog.changes_since(self.version).map_or(0, Iterator::count)
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.member_bytes + self.resolved_bytes
     }
 
     /// Hides the matches that `principal` may not describe. As in Kafka, the first member that sends a request after a
     /// change of the matches or the ACLs decides for the whole group.
-    pub(super) fn hide_denied_matches(&mut self, principal: &ClientPrincipal, catalog: &TopicCatalog) {
+    pub(crate) fn hide_denied_matches(&mut self, principal: &ClientPrincipal, catalog: &TopicCatalog) {
         let acl_version = catalog.source().acl_version();
         let has_several_patterns = self.patterns.len() > 1;
         let may_be_shared = |topic: &String| has_several_patterns || self.names.contains_key(topic);
@@ -328,17 +339,17 @@ impl Subscriptions {
     }
 
     /// Returns a value that changes when a subscribed topic is created, extended or deleted (KIP-1101).
-    pub(super) fn hash(&self) -> i64 {
+    pub(crate) fn hash(&self) -> i64 {
         self.hash
     }
 
     /// Returns the subscribed names, with repetitions. Topics that members name need not exist.
-    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
         self.names.keys().chain(self.patterns.values().flat_map(Pattern::allowed_matches))
     }
 
     /// Returns the existing topics that one member subscribes to, in the order of their names.
-    pub(super) fn topics_of(&self, member: &ConsumerMemberMetadata) -> Vec<TopicMetadata> {
+    pub(crate) fn topics_of(&self, member: &MemberMetadata<impl MemberDetails>) -> Vec<TopicMetadata> {
         let none = BTreeSet::new();
         let pattern = self.patterns.get(&member.regex);
         let (matches, denied) = pattern.map_or((&none, &none), |pattern| (&pattern.matches, &pattern.denied));
@@ -347,8 +358,13 @@ impl Subscriptions {
         names.filter_map(|name| self.topics.get(name).copied()).collect()
     }
 
+    /// Returns the subscribed topics that exist, by name.
+    pub(crate) fn topics(&self) -> &BTreeMap<String, TopicMetadata> {
+        &self.topics
+    }
+
     /// Returns the number of partitions of all subscribed topics.
-    pub(super) fn partition_count(&self) -> usize {
+    pub(crate) fn partition_count(&self) -> usize {
         self.topics.values().map(|topic| usize::try_from(topic.partitions).unwrap_or(0)).sum()
     }
 }
