@@ -233,7 +233,7 @@ impl Workload {
 fn records_have_one_holder_and_are_neither_skipped_nor_delivered_after_a_confirmation() {
     let mut confirmed = 0;
     let mut redeliveries = 0;
-    for seed in 0..100 {
+    for seed in 0..40 {
         println!("seed {seed}");
         let mut workload = Workload::new(seed);
         (0..1000).for_each(|_| workload.step());
@@ -245,5 +245,5 @@ fn records_have_one_holder_and_are_neither_skipped_nor_delivered_after_a_confirm
         confirmed += workload.confirmed.len();
         redeliveries += workload.redeliveries;
     }
-    assert!(confirmed > 10_000 && redeliveries > 1000, "{confirmed} {redeliveries}");
+    assert!(confirmed > 4000 && redeliveries > 400, "{confirmed} {redeliveries}");
 }

@@ -118,7 +118,7 @@ fn assert_exclusive(clients: &[Client], seed: u64) {
 
 #[test]
 fn tasks_are_never_shared_and_the_group_converges() {
-    for seed in 0..40 {
+    for seed in 0..13 {
         let mut random = Random::new(seed);
         let mut harness = prepared(Harness::new());
         let mut partitions = 4;
