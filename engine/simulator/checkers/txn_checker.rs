@@ -76,6 +76,9 @@ pub struct TxnHistory {
     pub has_clock_jumped: Cell<bool>,
     /// The highest log end offset with which each broker has started, by partition.
     recovered_ends: RefCell<BTreeMap<TopicPartition, BTreeMap<i32, i64>>>,
+    /// The producer ID and the offset of each marker with which a broker has started. One that was not acknowledged can
+    /// be truncated later, so that no consumer ever sees it.
+    recovered_markers: RefCell<BTreeMap<TopicPartition, BTreeSet<(i64, i64)>>>,
 }
 
 /// Returns the producer name in the records of a transaction.
@@ -96,6 +99,15 @@ impl TxnHistory {
         for tp in partitions {
             let end = recovered_ends.entry(tp.clone()).or_default().entry(node.id).or_default();
             *end = journals.end_offset(&dir_name(tp)).max(*end);
+            if self.all.borrow().is_empty() {
+                continue;
+            }
+            let Some(log) = checks::read_replica_log(node, tp) else { continue };
+            let markers = scan(&log.bytes).filter_map(|batch| {
+                let producer = batch.header.producer.filter(|_| batch.header.attributes.is_control())?;
+                Some((producer.id.get(), batch.header.base_offset.get()))
+            });
+            self.recovered_markers.borrow_mut().entry(tp.clone()).or_default().extend(markers);
         }
     }
 
@@ -335,10 +347,12 @@ fn check_consumer(cluster: &Cluster, history: &History, consumer: &Consumer) {
 
 /// Checks that no broker returned a batch as stable before its marker was committed or recovered.
 fn check_stability(history: &History, tp: &TopicPartition) {
+    let recovered_markers = history.transactions.recovered_markers.borrow();
     history.with(tp, |partition| {
         for ((producer, offset), (marker_bound, who)) in &partition.stable_batches {
             coverage::on_check(Check::StableBatch);
-            let marker = partition.markers.range((*producer, *offset)..(*producer, *marker_bound)).next();
+            let known = recovered_markers.get(tp).into_iter().chain([&partition.markers]);
+            let marker = known.flat_map(|it| it.range((*producer, *offset)..(*producer, *marker_bound))).next();
             assert!(
                 marker.is_some(),
                 "{who} received an unstable batch at offset {offset}: producer {producer} has no marker between it and \

@@ -60,7 +60,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// seed 2839792627, a cluster that was stopped for a copy of its volumes needs more than two seconds to start again. In
 /// seed 1155555428, deletions are slow while a new leader resets its log with the snapshot of many producers. In
 /// seed 3717424715, the ISR shrinks while the records of an overfilled partition are read back. In
-/// seed 552038163, a broker boots with a full disk.
+/// seed 552038163, a broker boots with a full disk. In seed 552038949, a consumer relies on a recovered marker that is
+/// truncated later.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -81,6 +82,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     903_243,
     15_828_599,
     552_038_163,
+    552_038_949,
     749_167_017,
     749_167_046,
     1_021_651_695,
