@@ -68,7 +68,7 @@ struct ResponseWriter<'a, H> {
     buffers: Vec<Bytes>,
     /// The requests that the next send completes, each with the size of its response.
     unsent: Vec<(InFlightRequest, usize)>,
-    /// When the previous send completed.
+    /// When the previous response stopped holding up the next one.
     free_since: Instant,
 }
 
@@ -154,6 +154,8 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
                 received_bytes: u64::from_usize(bytes),
                 sent_bytes: u64::from_usize(length),
             };
+            // The later responses of a combined send have waited for this one.
+            self.free_since = self.free_since.max(ready_at);
             self.handler.on_request_completed(&completed);
             if self.handler.placement().is_some() {
                 self.connection.load.borrow_mut().record(&completed, sent_at);

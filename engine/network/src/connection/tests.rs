@@ -119,6 +119,49 @@ fn large_requests_start_only_as_earlier_ones_complete() {
     assert_eq!(counts, [2, 3, 3, 4]);
 }
 
+/// A handler whose requests all wait for one event, as produce requests do for the same upload. It keeps their local
+/// and remote times.
+struct SharedWaitHandler(Rc<RefCell<Vec<(Duration, Duration)>>>);
+
+impl RequestHandler for SharedWaitHandler {
+    type ConnectionState = ();
+
+    crate::connection::without_sasl!();
+
+    async fn start(self: &Rc<Self>, request: Request, (): &()) -> LocalFuture<Response> {
+        Box::pin(async move {
+            if request.correlation_id == 0 {
+                request.wait_for(sleep(SECOND)).await;
+            }
+            Response::Frame(vec![Bytes::from_static(b"done")])
+        })
+    }
+
+    fn on_request_completed(&self, completed: &CompletedRequest) {
+        self.0.borrow_mut().push((completed.local_time, completed.remote_time));
+    }
+}
+
+#[test]
+fn wait_for_an_earlier_response_of_the_same_send_is_not_local_time() {
+    let world = World::new(1);
+    let times = Rc::new(RefCell::new(Vec::new()));
+    let handler = SharedWaitHandler(times.clone());
+    let _serving = world.spawn_client(&world.machine("broker"), serve_one(handler, Duration::from_mins(10)));
+    world.run_for(Duration::from_millis(10));
+    let _sending = world.spawn_client(&world.machine("producer"), async {
+        let stream = Stream::connect("broker", 9092).await.unwrap();
+        for correlation_id in 0..3 {
+            stream.send(frame(ApiKey::Produce, correlation_id, 100)).await.unwrap();
+        }
+        std::future::pending::<()>().await;
+    });
+    world.run_for(2 * SECOND);
+    let seconds = |time: &Duration| time.as_secs_f64().round();
+    let times: Vec<_> = times.borrow().iter().map(|(local, remote)| (seconds(local), seconds(remote))).collect();
+    assert_eq!(times, [(0.0, 1.0), (0.0, 0.0), (0.0, 0.0)]);
+}
+
 /// A broker with two shards that share a request memory budget, and a machine for its clients.
 struct Fixture {
     world: World,
