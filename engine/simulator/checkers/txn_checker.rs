@@ -102,8 +102,9 @@ impl TxnHistory {
             if self.all.borrow().is_empty() {
                 continue;
             }
-            let Some(log) = checks::read_replica_log(node, tp) else { continue };
-            let markers = scan(&log.bytes).filter_map(|batch| {
+            let Some(log) = journals.log(&dir_name(tp)) else { continue };
+            let segments: Vec<_> = log.segments.iter().map(|name| log.content_from(name, 0)).collect();
+            let markers = segments.iter().flat_map(|content| scan(content)).filter_map(|batch| {
                 let producer = batch.header.producer.filter(|_| batch.header.attributes.is_control())?;
                 Some((producer.id.get(), batch.header.base_offset.get()))
             });
