@@ -276,7 +276,7 @@ impl GroupRequestBody {
     }
 
     /// Builds the response to a request for a modern group that has been rejected.
-    pub(super) fn rejection_response(&self, rejection: Rejection) -> GroupResponse {
+    pub fn rejection_response(&self, rejection: Rejection) -> GroupResponse {
         self.error_response(rejection.code).with_rejection(rejection)
     }
 

@@ -12,9 +12,8 @@ use crate::group::membership::{Membership, MembershipVariant};
 use crate::group::modern::heartbeat::{
     ClientIdentity, Heartbeat, JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH, UNCHANGED_TIMEOUT, blank_id_problem,
 };
-use crate::group::modern::partitions::{Partitions, by_topic, of_topic};
+use crate::group::modern::partitions::{Partitions, of_topic};
 use crate::group::modern::update::{GroupUpdate, Rejection};
-use crate::state_machine::to_millis;
 
 /// Checks the fields of a request, which a broker does before it looks for the coordinator.
 ///
@@ -87,18 +86,15 @@ pub(super) fn handle(
         _ => check(Consumer::expect(membership), request, client, update)?,
     };
     let group = Consumer::expect(membership);
-    let (member_epoch, has_changed) = group.heartbeat(heartbeat, update);
-    let mut response = ConsumerGroupHeartbeatResponse { member_epoch, ..Default::default() };
-    if member_epoch >= JOIN_EPOCH {
-        response.heartbeat_interval_ms = to_millis(update.config.heartbeat_interval);
-        response.assignment = (is_full_request || has_changed).then(|| {
-            let topics = by_topic(group.members[&member_id].current.assigned.keys()).into_iter();
-            let topics = topics.map(|(topic_id, partitions)| TopicPartitions { topic_id, partitions });
-            Assignment { topic_partitions: topics.collect() }
-        });
-    }
-    response.member_id = Some(member_id);
-    Ok(response)
+    let result = group.heartbeat_for_partitions(heartbeat, is_full_request, update);
+    let listed = |(topic_id, partitions)| TopicPartitions { topic_id, partitions };
+    Ok(ConsumerGroupHeartbeatResponse {
+        member_id: Some(member_id),
+        member_epoch: result.member_epoch,
+        heartbeat_interval_ms: result.heartbeat_interval_ms,
+        assignment: result.assignment.map(|it| Assignment { topic_partitions: it.into_iter().map(listed).collect() }),
+        ..Default::default()
+    })
 }
 
 fn check(

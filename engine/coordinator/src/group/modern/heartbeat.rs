@@ -5,11 +5,14 @@
 use std::collections::BTreeSet;
 
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{TopicId, TopicIdPartition};
 
 use super::member::{Assigned, CurrentAssignment, MemberMetadata};
+use super::partitions::by_topic;
 use super::protocol::{GroupPolicy, GroupProtocol};
 use super::update::{GroupUpdate, Rejection};
 use super::{MEMBER_BYTES, ModernGroup};
+use crate::state_machine::to_millis;
 
 pub(crate) const JOIN_EPOCH: i32 = 0;
 
@@ -133,6 +136,36 @@ impl<P: GroupPolicy> ModernGroup<P> {
         let assigned = current.assigned.keys().map(|item| (item.clone(), JOIN_EPOCH)).collect();
         let reserved = CurrentAssignment { epoch: STATIC_LEAVE_EPOCH, assigned, revoking: Assigned::new(), ..*current };
         self.set_current(member_id, reserved, update);
+    }
+}
+
+/// What the response to a heartbeat says in a group whose members own partitions.
+pub(crate) struct PartitionHeartbeatResult {
+    pub(crate) member_epoch: i32,
+    pub(crate) heartbeat_interval_ms: i32,
+    /// The member's partitions by topic, if it must be sent them.
+    pub(crate) assignment: Option<Vec<(TopicId, Vec<i32>)>>,
+}
+
+impl<P: GroupPolicy<Item = TopicIdPartition>> ModernGroup<P> {
+    /// Like [`Self::heartbeat`]. `is_full_request` asks for the assignment even if it has not changed.
+    pub(crate) fn heartbeat_for_partitions(
+        &mut self,
+        heartbeat: Heartbeat<P>,
+        is_full_request: bool,
+        update: &mut GroupUpdate<'_>,
+    ) -> PartitionHeartbeatResult {
+        let member_id = heartbeat.member_id.clone();
+        let (member_epoch, has_changed) = self.heartbeat(heartbeat, update);
+        if member_epoch < JOIN_EPOCH {
+            return PartitionHeartbeatResult { member_epoch, heartbeat_interval_ms: 0, assignment: None };
+        }
+        let assigned = &self.members[&member_id].current.assigned;
+        PartitionHeartbeatResult {
+            member_epoch,
+            heartbeat_interval_ms: to_millis(update.config.heartbeat_interval),
+            assignment: (is_full_request || has_changed).then(|| by_topic(assigned.keys())),
+        }
     }
 }
 

@@ -12,9 +12,7 @@ use super::admin::{PendingChange, change_in_progress};
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
 use crate::group::modern::heartbeat::{ClientIdentity, Heartbeat, JOIN_EPOCH, LEAVE_EPOCH, blank_id_problem};
 use crate::group::modern::member::MemberMetadata;
-use crate::group::modern::partitions::by_topic;
 use crate::group::modern::update::{GroupUpdate, Rejection};
-use crate::state_machine::to_millis;
 
 /// Checks the fields of a request, which a broker does before it looks for the coordinator.
 ///
@@ -62,18 +60,15 @@ pub(super) fn handle(
         metadata: updated_metadata(group.known_metadata(&member_id, None).unwrap_or(&nothing), request, client),
     };
     group.check_heartbeat(&heartbeat, update)?;
-    let (member_epoch, has_changed) = group.heartbeat(heartbeat, update);
-    let mut response = ShareGroupHeartbeatResponse { member_epoch, ..Default::default() };
-    if member_epoch >= JOIN_EPOCH {
-        response.heartbeat_interval_ms = to_millis(update.config.heartbeat_interval);
-        response.assignment = (is_full_request || has_changed).then(|| {
-            let topics = by_topic(group.members[&member_id].current.assigned.keys()).into_iter();
-            let topics = topics.map(|(topic_id, partitions)| TopicPartitions { topic_id, partitions });
-            Assignment { topic_partitions: topics.collect() }
-        });
-    }
-    response.member_id = Some(member_id);
-    Ok(response)
+    let result = group.heartbeat_for_partitions(heartbeat, is_full_request, update);
+    let listed = |(topic_id, partitions)| TopicPartitions { topic_id, partitions };
+    Ok(ShareGroupHeartbeatResponse {
+        member_id: Some(member_id),
+        member_epoch: result.member_epoch,
+        heartbeat_interval_ms: result.heartbeat_interval_ms,
+        assignment: result.assignment.map(|it| Assignment { topic_partitions: it.into_iter().map(listed).collect() }),
+        ..Default::default()
+    })
 }
 
 /// Returns the member's metadata with the fields that the request sets, or `None` if it sets none.

@@ -22,8 +22,9 @@ mod partition;
 mod requests;
 mod session;
 mod slot;
+mod slots;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sakia_protocol::api::error::ErrorCode;
@@ -32,7 +33,8 @@ use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 use self::partition::{Acquirer, Holder};
 use self::requests::{PendingRequest, PendingRequests, WaitingFetch};
 use self::session::{CLOSE_EPOCH, OPEN_EPOCH, Sessions};
-use self::slot::{LoadedPartition, SLOT_BYTES, Slot};
+use self::slot::{LoadedPartition, SLOT_BYTES};
+use self::slots::{ExpectedRead, Slots};
 use super::state::RANGE_BYTES;
 use crate::Ticket;
 use crate::memory::{StateBudget, StateCharge};
@@ -66,19 +68,12 @@ pub struct ShareGroupLeader {
     config: DeliveryConfig,
     sessions: Sessions,
     requests: PendingRequests,
-    slots: BTreeMap<TopicIdPartition, Slot>,
-    /// The slots that have changed since the last poll.
-    changed: BTreeSet<TopicIdPartition>,
-    /// The slots that may have records for a fetch.
-    readable: BTreeSet<TopicIdPartition>,
-    /// The timers of the slots that have locks. An entry is obsolete if its slot has another timer.
-    timers: BTreeSet<(Duration, TopicIdPartition)>,
+    slots: Slots,
     round: Option<Round>,
     last_load: u64,
     commands: Vec<LeaderCommand>,
     /// The number of commands whose results the host has not reported yet.
     unfinished: usize,
-    slot_bytes: usize,
     budget: StateBudget,
     charge: StateCharge,
 }
@@ -89,15 +84,11 @@ impl ShareGroupLeader {
             config,
             sessions: Sessions::default(),
             requests: PendingRequests::default(),
-            slots: BTreeMap::new(),
-            changed: BTreeSet::new(),
-            readable: BTreeSet::new(),
-            timers: BTreeSet::new(),
+            slots: Slots::default(),
             round: None,
             last_load: 0,
             commands: Vec::new(),
             unfinished: 0,
-            slot_bytes: 0,
             charge: budget.empty_charge(),
             budget,
         }
@@ -106,7 +97,7 @@ impl ShareGroupLeader {
     /// Applies a changed config. Existing locks keep their deadlines.
     pub fn set_config(&mut self, config: DeliveryConfig) {
         self.config = config;
-        self.changed.extend(self.slots.keys());
+        self.slots.change_all();
     }
 
     pub fn session_count(&self) -> usize {
@@ -138,7 +129,7 @@ impl ShareGroupLeader {
             session.fetch.replace(ticket).into_iter().for_each(|earlier| self.requests.end_fetch(earlier));
         }
         change.added.into_iter().for_each(|partition| self.add_reader(partition));
-        change.removed.into_iter().for_each(|partition| self.slot(partition).sessions -= 1);
+        change.removed.into_iter().for_each(|partition| self.slots.change(partition).sessions -= 1);
 
         let mut pending = PendingRequest::new(holder, request.connection_id);
         for (partition, acknowledgements) in request.acknowledgements {
@@ -177,7 +168,7 @@ impl ShareGroupLeader {
         if listed.filter(is_unknown).count() > UNREADABLE_PARTITIONS_MAX {
             return Err(ErrorCode::InvalidRequest);
         }
-        let new_slots = gained.iter().filter(|partition| !self.slots.contains_key(partition)).count();
+        let new_slots = gained.iter().filter(|partition| self.slots.get(partition).is_none()).count();
         let bytes = session_bytes + new_slots * SLOT_BYTES;
         let fits = match self.charge.bytes() {
             0 => self.budget.admits_new(bytes),
@@ -186,21 +177,8 @@ impl ShareGroupLeader {
         if fits { Ok(()) } else { Err(ErrorCode::ShareSessionLimitReached) }
     }
 
-    /// Returns a slot in order to change it.
-    fn slot(&mut self, partition: TopicIdPartition) -> &mut Slot {
-        self.changed.insert(partition);
-        self.slots.entry(partition).or_default()
-    }
-
-    /// Returns the share-partition that a result is for, unless it has been unloaded since.
-    fn loaded(&mut self, id: LoadId) -> Option<&mut LoadedPartition> {
-        let loaded = self.slots.get_mut(&id.partition)?.loaded.as_mut().filter(|loaded| loaded.id == id)?;
-        self.changed.insert(id.partition);
-        Some(loaded)
-    }
-
     fn add_reader(&mut self, partition: TopicIdPartition) {
-        let slot = self.slot(partition);
+        let slot = self.slots.change(partition);
         slot.sessions += 1;
         // The group may have been empty and had its offsets reset, which only a write reveals.
         if let Some(loaded) = &mut slot.loaded {
@@ -217,13 +195,12 @@ impl ShareGroupLeader {
         acknowledgements: &[Acknowledgement],
         now: Duration,
     ) -> Result<bool, ErrorCode> {
-        let slot = self.slots.get_mut(&partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        let loaded = slot.loaded.as_mut().filter(|loaded| loaded.id.leader_epoch == leader_epoch);
-        let loaded = loaded.ok_or(ErrorCode::InvalidRecordState)?;
+        let slot = self.slots.get(&partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        let id = slot.load.filter(|id| id.leader_epoch == leader_epoch);
+        let loaded = id.and_then(|id| self.slots.change_loaded(id)).ok_or(ErrorCode::InvalidRecordState)?;
         if self.requests.has_unsent(holder, &partition, acknowledgements) {
             return Err(ErrorCode::InvalidRecordState);
         }
-        self.changed.insert(partition);
         loaded.records.acknowledge(holder, acknowledgements, &self.config, now)?;
         Ok(loaded.wait_until_stored(ticket))
     }
@@ -231,20 +208,20 @@ impl ShareGroupLeader {
     /// Starts to load a partition of a session unless it has been loaded in this leader epoch. Another broker may have
     /// led it since any earlier one.
     fn load(&mut self, partition: TopicIdPartition, leader_epoch: LeaderEpoch) {
-        match self.slots[&partition].load {
+        match self.slots.get(&partition).and_then(|slot| slot.load) {
             Some(id) if id.leader_epoch == leader_epoch => return,
             Some(_) => self.unload(partition, ErrorCode::NotLeaderOrFollower),
             None => {}
         }
         self.last_load += 1;
         let id = LoadId { partition, leader_epoch, number: self.last_load };
-        self.slot(partition).load = Some(id);
+        self.slots.change(partition).load = Some(id);
         self.commands.push(LeaderCommand::Load(id));
     }
 
     /// Forgets a share-partition with its locks, and fails the requests that wait for it.
     fn unload(&mut self, partition: TopicIdPartition, error: ErrorCode) {
-        let slot = self.slot(partition);
+        let slot = self.slots.change(partition);
         slot.load = None;
         for ticket in slot.loaded.take().map(|mut loaded| loaded.take_acknowledgers()).unwrap_or_default() {
             self.requests.finish_acknowledgement(ticket, partition, Some(error));
@@ -257,13 +234,8 @@ impl ShareGroupLeader {
     fn close_session(&mut self, member_id: &str) {
         let Some(session) = self.sessions.remove(member_id) else { return };
         self.requests.end_session(session.holder);
-        session.partitions.into_iter().for_each(|partition| self.slot(partition).sessions -= 1);
-        for (_, partition) in &self.timers {
-            if let Some(loaded) = self.slots.get_mut(partition).and_then(|slot| slot.loaded.as_mut()) {
-                loaded.records.release(|holder, _| holder == session.holder, &self.config);
-                self.changed.insert(*partition);
-            }
-        }
+        session.partitions.into_iter().for_each(|partition| self.slots.change(partition).sessions -= 1);
+        self.slots.release(session.holder, &self.config);
     }
 
     pub fn on_connection_closed(&mut self, connection_id: u64) {
@@ -273,10 +245,7 @@ impl ShareGroupLeader {
 
     /// Notes that a log has changed since it was last read.
     pub fn on_log_changed(&mut self, partition: TopicIdPartition) {
-        if let Some(loaded) = self.slots.get_mut(&partition).and_then(|slot| slot.loaded.as_mut()) {
-            loaded.has_log_changed = true;
-            self.readable.insert(partition);
-        }
+        self.slots.on_log_changed(partition);
     }
 
     pub fn finish_load(&mut self, id: LoadId, result: Result<LoadedState, ErrorCode>) {
@@ -285,14 +254,14 @@ impl ShareGroupLeader {
             return;
         }
         match result {
-            Ok(state) => self.slot(id.partition).loaded = Some(LoadedPartition::new(id, &state, &self.config)),
+            Ok(state) => self.slots.change(id.partition).loaded = Some(LoadedPartition::new(id, &state, &self.config)),
             Err(error) => self.unload(id.partition, client_error(error)),
         }
     }
 
     pub fn finish_write(&mut self, id: LoadId, result: Result<(), ErrorCode>) {
         self.unfinished -= 1;
-        let Some(loaded) = self.loaded(id) else { return };
+        let Some(loaded) = self.slots.change_loaded(id) else { return };
         let error = result.err().map(client_error);
         for ticket in loaded.finish_write(result.is_ok()) {
             self.requests.finish_acknowledgement(ticket, id.partition, error);
@@ -306,7 +275,7 @@ impl ShareGroupLeader {
     /// Completes a [`LeaderCommand::WriteDeadLetters`], which the host retries for as long as it can succeed.
     pub fn finish_dead_letters(&mut self, id: LoadId, letters: &[DeadLetters]) {
         self.unfinished -= 1;
-        if let Some(loaded) = self.loaded(id) {
+        if let Some(loaded) = self.slots.change_loaded(id) {
             loaded.finish_dead_letters();
             loaded.records.archive(letters);
         }
@@ -319,7 +288,7 @@ impl ShareGroupLeader {
         assert_eq!(reads.len(), results.len(), "each read must have a result");
         let mut cursors = BTreeMap::new();
         for (LogReadRequest { id, from, .. }, result) in reads.into_iter().zip(results) {
-            let Some(loaded) = self.loaded(id) else { continue };
+            let Some(loaded) = self.slots.change_loaded(id) else { continue };
             let LogReadResult { batches, log_start_offset, readable_end } = match result {
                 Ok(read) => read,
                 Err(error) => {
@@ -332,9 +301,8 @@ impl ShareGroupLeader {
             // A read that has returned nothing is repeated only after a change of the log.
             let is_stuck = batches.is_empty() && from >= log_start_offset;
             loaded.readable_end = if is_stuck { from } else { readable_end };
-            if loaded.timer.is_none_or(|timer| now + config.lock_duration < timer) && !batches.is_empty() {
-                loaded.timer = Some(now + config.lock_duration);
-                self.timers.insert((now + config.lock_duration, id.partition));
+            if !batches.is_empty() {
+                self.slots.start_timer(id.partition, now + config.lock_duration);
             }
             cursors.insert(id.partition, batches);
         }
@@ -345,17 +313,15 @@ impl ShareGroupLeader {
     /// Returns the time at which [`Self::poll`] must be called even if nothing else has happened.
     pub fn next_deadline(&self) -> Option<Duration> {
         let fetches = self.requests.fetches().filter(|_| self.round.is_none()).map(|(_, fetch)| fetch.deadline);
-        fetches.chain(self.timers.first().map(|(timer, _)| *timer)).min()
+        fetches.chain(self.slots.next_timer()).min()
     }
 
     /// Returns what the host must do after the events that it has reported. Events that share a poll share their reads
     /// and writes.
     pub fn poll(&mut self, now: Duration) -> Vec<LeaderCommand> {
-        self.expire_locks(now);
-        for partition in std::mem::take(&mut self.changed) {
-            self.update_slot(partition);
-        }
-        self.charge.resize(self.sessions.bytes() + self.slot_bytes);
+        self.slots.expire_locks(&self.config, now);
+        self.slots.update_changed(&mut self.commands);
+        self.charge.resize(self.sessions.bytes() + self.slots.bytes());
         if self.round.is_none() {
             self.round = self.plan_round();
             match &self.round {
@@ -368,58 +334,27 @@ impl ShareGroupLeader {
         std::mem::take(&mut self.commands)
     }
 
-    fn expire_locks(&mut self, now: Duration) {
-        while let Some((timer, partition)) = self.timers.first().copied().filter(|(timer, _)| *timer <= now) {
-            self.timers.pop_first();
-            let loaded = self.slots.get_mut(&partition).and_then(|slot| slot.loaded.as_mut());
-            let Some(loaded) = loaded.filter(|loaded| loaded.timer == Some(timer)) else { continue };
-            loaded.records.release(|_, deadline| deadline <= now, &self.config);
-            loaded.timer = loaded.records.next_deadline();
-            self.timers.extend(loaded.timer.map(|timer| (timer, partition)));
-            self.changed.insert(partition);
-        }
-    }
-
-    /// Starts the writes of a slot that has changed and counts its memory, or removes it if nothing needs it.
-    fn update_slot(&mut self, partition: TopicIdPartition) {
-        let Some(slot) = self.slots.get_mut(&partition) else { return };
-        self.slot_bytes -= slot.bytes;
-        slot.bytes = SLOT_BYTES;
-        if let Some(loaded) = &mut slot.loaded {
-            loaded.start_writes(&mut self.commands);
-            slot.bytes += loaded.records.bytes();
-            self.readable.insert(partition);
-        }
-        if slot.is_unused() {
-            self.slots.remove(&partition);
-            self.readable.remove(&partition);
-        } else {
-            self.slot_bytes += slot.bytes;
-        }
-    }
-
     /// Chooses as few partitions as can be expected to satisfy the waiting fetches.
     fn plan_round(&mut self) -> Option<Round> {
-        let (_, first) = self.requests.fetches().next().filter(|_| !self.readable.is_empty())?;
+        let (_, first) = self.requests.fetches().next()?;
         let mut config = self.config;
         let wanted = first.acquirer.budget.records.min(config.max_locks);
         if !self.budget.admits_growth(self.charge.bytes(), wanted * RANGE_BYTES) {
             // Each partition then has one batch in flight at a time, so the group goes on without growing.
             config.max_locks = 1;
         }
-        let mut expected = BTreeMap::new();
-        self.readable.retain(|partition| {
-            let loaded = self.slots.get_mut(partition).and_then(|slot| slot.loaded.as_mut());
-            let Some(loaded) = loaded else { return false };
-            let next = loaded.next_read(&config);
-            expected.extend(next.map(|(from, records)| (*partition, (loaded.id, from, records))));
-            next.is_some()
-        });
+        let mut expected = self.slots.expected_reads(&config);
         let mut reads: BTreeMap<TopicIdPartition, LogReadRequest> = BTreeMap::new();
         for (_, fetch) in self.requests.fetches() {
+            if expected.is_empty() {
+                break;
+            }
             let mut missing = fetch.acquirer.budget.records;
             for partition in &fetch.partitions {
-                let Some((id, from, records)) = expected.get_mut(partition).filter(|_| missing > 0) else { continue };
+                let Some(ExpectedRead { id, from, records }) = expected.get_mut(partition).filter(|_| missing > 0)
+                else {
+                    continue;
+                };
                 let read = reads.entry(*partition).or_insert(LogReadRequest { id: *id, from: *from, records: 0 });
                 // The log may have more than is known, so the read asks for all that the fetch wants.
                 read.records = read.records.saturating_add(missing);
@@ -430,13 +365,9 @@ impl ShareGroupLeader {
                     expected.remove(partition);
                 }
             }
-            if expected.is_empty() {
-                break;
-            }
         }
         for partition in reads.keys() {
-            let loaded = self.slots.get_mut(partition).and_then(|slot| slot.loaded.as_mut());
-            loaded.expect("only loaded partitions are read").has_log_changed = false;
+            self.slots.loaded(partition).expect("only loaded partitions are read").has_log_changed = false;
         }
         let (last_fetch, _) = self.requests.fetches().last().filter(|_| !reads.is_empty())?;
         Some(Round { reads: reads.into_values().collect(), last_fetch, config })

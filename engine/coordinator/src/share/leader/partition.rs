@@ -258,8 +258,8 @@ impl SharePartition {
     pub(super) fn next_fetch(&mut self, config: &DeliveryConfig) -> Option<(Offset, usize)> {
         let offset = self.next_available(self.search_from).offsets.start;
         self.search_from = offset;
-        let room = count_offsets(&(offset..self.window_end(config)));
-        (room > 0).then_some((offset, room))
+        let lockable = count_offsets(&(offset..self.window_end(config)));
+        (lockable > 0).then_some((offset, lockable))
     }
 
     fn end_offset(&self) -> Offset {
@@ -301,8 +301,8 @@ impl SharePartition {
         while fetch.budget.records > 0 {
             let available = self.next_available(position);
             let start = available.offsets.start;
-            let room = count_offsets(&(start..self.window_end(config)));
-            let Some(batch) = cursor.seek(start).filter(|_| room > 0) else { break };
+            let lockable = count_offsets(&(start..self.window_end(config)));
+            let Some(batch) = cursor.seek(start).filter(|_| lockable > 0) else { break };
             if start < batch.offsets.start || batch.is_aborted {
                 position =
                     available.offsets.end.min(if batch.is_aborted { batch.offsets.end } else { batch.offsets.start });
@@ -314,7 +314,7 @@ impl SharePartition {
             if isolation_limit.is_some() && !ranges.is_empty() {
                 break;
             }
-            let wanted = fetch.budget.records.min(room);
+            let wanted = fetch.budget.records.min(lockable);
             let (soft_limit, hard_limit) = if fetch.budget.is_record_limit {
                 (wanted, wanted.min(isolation_limit.unwrap_or(usize::MAX)))
             } else {

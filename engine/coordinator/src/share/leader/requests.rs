@@ -12,7 +12,7 @@ use super::acknowledgement::Acknowledgement;
 use super::cursor::BatchCursor;
 use super::messages::{LeaderCommand, PartitionResponse};
 use super::partition::{AcquiredRecords, Acquirer, DeliveryConfig, Holder};
-use super::slot::Slot;
+use super::slots::Slots;
 use crate::Ticket;
 
 /// The part of the lock duration for which a fetch that has records may go on waiting for its `min_bytes`.
@@ -170,7 +170,7 @@ impl PendingRequests {
     pub(super) fn distribute(
         &mut self,
         mut supplies: BTreeMap<TopicIdPartition, BatchCursor>,
-        slots: &mut BTreeMap<TopicIdPartition, Slot>,
+        slots: &mut Slots,
         config: &DeliveryConfig,
         now: Duration,
     ) {
@@ -182,8 +182,7 @@ impl PendingRequests {
                     // These records were released while the fetch waited for more. They need a response of their own.
                     fetch.acquirer.budget.records = 0;
                 }
-                let loaded = slots.get_mut(partition).and_then(|slot| slot.loaded.as_mut());
-                let records = &mut loaded.expect("only loaded partitions have supplies").records;
+                let records = &mut slots.loaded(partition).expect("only loaded partitions have supplies").records;
                 let acquired = records.acquire(batches, &mut fetch.acquirer, config, now);
                 if acquired.ranges.is_empty() {
                     if fetch.acquirer.budget.records > 0 {

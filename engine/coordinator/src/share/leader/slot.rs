@@ -78,8 +78,9 @@ impl LoadedPartition {
 
     /// Returns the offset at which to read, and how many records a read can be expected to give to fetches.
     pub(super) fn next_read(&mut self, config: &DeliveryConfig) -> Option<(Offset, usize)> {
-        let (from, room) = self.records.next_fetch(config).filter(|_| self.stored_version >= self.required_version)?;
-        let records = count_offsets(&(from..self.readable_end)).max(self.has_log_changed.into()).min(room);
+        let (from, lockable) =
+            self.records.next_fetch(config).filter(|_| self.stored_version >= self.required_version)?;
+        let records = count_offsets(&(from..self.readable_end)).max(self.has_log_changed.into()).min(lockable);
         (records > 0).then_some((from, records))
     }
 
