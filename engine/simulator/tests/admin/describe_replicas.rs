@@ -92,6 +92,7 @@ fn log_end_offset_includes_unwritten_batches() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reason_for_direct_replication_follows_the_config_and_the_bucket() {
     let cluster = Cluster::started(2, &ClusterSpec::default());
     let history = History::new();

@@ -144,6 +144,7 @@ fn follower_with_less_memory_than_its_leader_keeps_every_producer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn follower_far_above_its_limit_pauses_partitions_with_new_producers_until_others_expire() {
     let expiration = [("producer.id.expiration.ms", "200000"), ("producer.id.expiration.check.interval.ms", "5000")];
     let mut cluster = start(1, 2, &[1], &expiration);

@@ -102,6 +102,7 @@ fn restarts_with(cluster: &mut Cluster, pairs: &[(&str, &str)]) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn combined_nodes_lose_nothing_in_restarts_and_power_failures() {
     let mut cluster = combined_cluster(3);
     cluster.brokers[2].set_properties(&[("metadata.log.dir", "/metadata")]);

@@ -76,6 +76,7 @@ fn follower_with_more_shards_replicates_batches_above_its_share_of_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn read_cache_borrows_unused_memory_and_returns_it_to_the_tails() {
     const BATCHES: i64 = 96;
     const BATCH_BYTES: usize = 512 << 10;

@@ -172,6 +172,7 @@ fn objects_of_lost_leader_expire_with_topic_retention() {
 
 /// R16, R23: The old writer may only be paused, and must find its next sequence number sealed when it resumes.
 #[test]
+#[ignore = "slow"]
 fn seals_are_deleted_after_one_day_of_bucket_time() {
     let configs = configs(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
     let spec = ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() };

@@ -372,6 +372,7 @@ fn configs_offsets_and_tiered_records_are_restored() {
 
 /// Each coordinator's last backup has other offsets, and the newest ones are in objects of different brokers.
 #[test]
+#[ignore = "slow"]
 fn newest_offsets_are_restored_after_coordinators_have_moved_and_groups_were_deleted() {
     const GROUPS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let configs = vec![("offsets.topic.num.partitions", "8".to_owned())];

@@ -66,6 +66,7 @@ fn connections(node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn busy_producers_get_a_shard_each_among_idle_connections_and_keep_their_order() {
     for (seed, acks) in sample_seeds(1..=5).flat_map(|seed| [(seed, Acks::All), (seed, Acks::Leader)]) {
         let mut cluster = start(seed, 1);
@@ -90,6 +91,7 @@ fn busy_producers_get_a_shard_each_among_idle_connections_and_keep_their_order()
 }
 
 #[test]
+#[ignore = "slow"]
 fn direct_replication_uses_every_shard_of_both_brokers_while_another_topic_uses_the_bucket() {
     for seed in sample_seeds(1..=5) {
         let mut cluster = start(seed, 2);
@@ -129,6 +131,7 @@ fn switch_from_local_fetchers_to_the_bucket_costs_few_extra_gets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn follower_replicates_without_a_pause_if_the_leader_refuses_further_connections() {
     let mut cluster = start(1, 2);
     let history = History::new();

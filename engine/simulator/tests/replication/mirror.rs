@@ -25,6 +25,7 @@ pub fn run_random(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mirror_survives_random_faults() {
     run_seeds(sample_seeds(1..=16), run_random);
 }

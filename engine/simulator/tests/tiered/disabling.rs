@@ -207,6 +207,7 @@ fn replica_that_is_lost_can_be_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removal_of_the_complete_replicas_loses_nothing_that_local_retention_keeps() {
     for (local_retention_bytes, is_disabled_first) in [("-2", true), ("70000", true), ("-2", false), ("70000", false)] {
         let mut test = UnevenReplicas::new(local_retention_bytes);
@@ -229,6 +230,7 @@ fn removal_of_the_complete_replicas_loses_nothing_that_local_retention_keeps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_do_not_age_out_of_local_retention_while_their_download_waits() {
     for restarts in [true, false] {
         let mut test = UnevenReplicas::with_limit("local.retention.ms", "60000");

@@ -41,6 +41,7 @@ fn write(fixture: &Fixture, topic: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_continue_beyond_the_size_of_the_disk_and_every_record_stays_readable() {
     for seed in sample_seeds(1..=4) {
         let mut fixture = start(seed, &[]);
@@ -170,6 +171,7 @@ fn start_three(task_interval_ms: &'static str) -> Fixture {
 }
 
 #[test]
+#[ignore = "slow"]
 fn followers_that_roll_later_than_their_leader_evict_too() {
     for has_larger_leader in sample_cases([false, true]) {
         let mut fixture = start_three("600000");

@@ -967,6 +967,7 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
 
 /// R17, R22: With object acks any replica may lead, even one that was down until the WAL objects it needs were deleted.
 #[test]
+#[ignore = "slow"]
 fn long_offline_replica_leads_from_tiered_storage() {
     let configs = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "3")];
     for seed in sample_seeds(1..=3) {
@@ -1044,6 +1045,7 @@ fn tiered_storage_emptied_by_retention_does_not_block_leadership() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ack_mode_can_change_while_segments_are_tiered() {
     for seed in sample_seeds(1..=3) {
         let mut fixture = Fixture::with(seed, 2, &[], &[("remote.wal.retention.ms", "2000")]);

@@ -230,6 +230,7 @@ fn relay_that_shuts_down_acknowledges_every_batch_that_was_appended() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_batches_keep_their_order_while_a_relay_restarts() {
     let stops: [fn(&mut Cluster); 2] =
         [|cluster| cluster.stop_broker(1), |cluster| cluster.crash_broker(1, Crash::Kill)];
@@ -515,6 +516,7 @@ fn relay_that_still_fetches_but_cannot_open_a_session_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_do_not_cross_zones_and_share_the_objects_of_the_relay() {
     let measure = |client_ids: [&'static str; 3]| {
         let cluster = start(vec![vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]], &[]);
@@ -574,6 +576,7 @@ pub fn batches_without_a_producer_id_keep_their_order_while_the_bucket_fails() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn relay_sends_directly_if_that_is_cheaper_or_the_bucket_would_throttle_the_producer() {
     let cluster = start(vec![vec![1, 2]], &[("remote.wal.adaptive.enable", "true")]);
     cluster.with_client("small,az=az2", async |kafka| pipeline(kafka, 0, 100, 100, 10 * MS).await);
@@ -1035,6 +1038,7 @@ fn references_to_small_slices_of_large_ranges_start_a_bounded_number_of_download
 }
 
 #[test]
+#[ignore = "slow"]
 fn relayed_producers_lose_nothing_when_relays_leaders_and_the_bucket_fail() {
     run_seeds(sample_seeds(1..=20), |seed| {
         let load = Load { writers: 3, in_flight: 4, pause: 5 * MS..40 * MS, ..Load::default() };

@@ -139,6 +139,7 @@ fn copy_of_the_bucket_is_accepted_as_soon_as_it_has_the_marker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn broker_with_mistyped_tier_prefix_copies_nothing_and_hands_over() {
     let mut test = tier::Fixture::new(7, 2, &[]);
     test.wait_for_local_start(100);

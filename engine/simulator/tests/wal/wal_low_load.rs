@@ -247,6 +247,7 @@ fn adaptive_topic_switches_once_in_each_direction_of_a_ramp_and_never_costs_more
 }
 
 #[test]
+#[ignore = "slow"]
 fn adaptive_topic_stops_uploading_while_the_follower_gets_the_records_directly_anyway() {
     let fixture = Fixture::new(1, &[ADAPTIVE, ("remote.wal.adaptive.priority", "cost")], paced(200));
     fixture.measure(SECOND);

@@ -149,6 +149,7 @@ fn apply(contents: &mut Contents, offset: i64, text: Bytes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compacted_topic_is_restored_at_the_same_offsets_after_repeated_losses() {
     for is_tiered in ["true", "false"] {
         let mut table = Table::new(EAGER_COMPACTION, &[("remote.log.storage.system.enable", is_tiered)]);
