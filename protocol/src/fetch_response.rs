@@ -14,17 +14,14 @@
 //!                23040 nullable bytes, Sakia-specific, sent only to replicas (17..)
 //! ```
 //!
-//! All fields except the records are written to one buffer. The result is a list that interleaves slices of that buffer
-//! with the original record buffers, ready for a vectored write to the socket. The length prefix is filled in last.
-//!
 //! Each response allocates one buffer and one list, with two list entries for each partition that has records.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use crate::codec::{Form, WireError, Writer};
 use crate::fetch_view::{COMPACT_FROM, FETCH_VERSIONS, PRIVATE_FROM, PRIVATE_TAG, TOPIC_ID_FROM};
-use crate::header::LENGTH_BYTES;
 use crate::ids::{BrokerId, LeaderEpoch, Offset, ProducerId};
+use crate::spliced_frame::SplicedFrame;
 use crate::topic_ref::TopicRef;
 
 const ENDPOINTS_FROM: i16 = 16;
@@ -117,20 +114,9 @@ pub struct FetchedPartition<'a> {
 #[derive(Debug)]
 pub struct FetchResponseWriter {
     version: i16,
-    out: Writer,
-    /// The length of the prefix of `out` that `chunks` already covers.
-    chunked_len: usize,
-    chunks: Vec<ResponseChunk>,
-    records_len: usize,
+    frame: SplicedFrame,
     topics_left: usize,
     partitions_left: usize,
-}
-
-#[derive(Debug)]
-enum ResponseChunk {
-    /// The bytes of `out` from the end of the previous such chunk up to this position.
-    OutUpTo(usize),
-    Records(Bytes),
 }
 
 impl FetchResponseWriter {
@@ -168,8 +154,7 @@ impl FetchResponseWriter {
             out.i32(start.session_id);
         }
         out.length(Some(topic_count))?;
-        let chunks = Vec::new();
-        Ok(Self { version, out, chunked_len: 0, chunks, records_len: 0, topics_left: topic_count, partitions_left: 0 })
+        Ok(Self { version, frame: SplicedFrame::new(out), topics_left: topic_count, partitions_left: 0 })
     }
 
     /// Starts the next topic, which must be followed by `partition_count` partitions.
@@ -182,16 +167,16 @@ impl FetchResponseWriter {
         assert!(self.topics_left > 0, "more topics written than declared");
         self.topics_left -= 1;
         match topic {
-            TopicRef::Name(name) if self.version < TOPIC_ID_FROM => self.out.string(name)?,
-            TopicRef::Id(id) if self.version >= TOPIC_ID_FROM => self.out.uuid(id),
+            TopicRef::Name(name) if self.version < TOPIC_ID_FROM => self.frame.out.string(name)?,
+            TopicRef::Id(id) if self.version >= TOPIC_ID_FROM => self.frame.out.uuid(id),
             TopicRef::Name(_) | TopicRef::Id(_) => return Err(WireError::Null),
         }
-        self.out.length(Some(partition_count))?;
+        self.frame.out.length(Some(partition_count))?;
         self.partitions_left = partition_count;
-        self.out.buffer_mut().reserve(partition_count * PARTITION_FIELD_BYTES);
-        self.chunks.reserve(2 * partition_count + 1);
+        self.frame.out.buffer_mut().reserve(partition_count * PARTITION_FIELD_BYTES);
+        self.frame.reserve_records(partition_count);
         if partition_count == 0 {
-            self.out.no_tagged();
+            self.frame.out.no_tagged();
         }
         Ok(self)
     }
@@ -208,25 +193,17 @@ impl FetchResponseWriter {
         assert!(self.partitions_left > 0, "more partitions written than declared");
         self.partitions_left -= 1;
         self.partition_fields(partition)?;
-        let records = records.into_iter();
-        let len: usize = records.clone().map(|bytes| bytes.len()).sum();
-        self.out.length(Some(len))?;
-        if len > 0 {
-            self.chunks.push(ResponseChunk::OutUpTo(self.out.len()));
-            self.chunked_len = self.out.len();
-            self.chunks.extend(records.filter(|bytes| !bytes.is_empty()).map(ResponseChunk::Records));
-            self.records_len += len;
-        }
+        self.frame.records(records)?;
         self.partition_tags(partition)?;
         if self.partitions_left == 0 {
-            self.out.no_tagged();
+            self.frame.out.no_tagged();
         }
         Ok(self)
     }
 
     /// Returns the total size of the records written so far, which counts against the size limits of the request.
     pub fn records_len(&self) -> usize {
-        self.records_len
+        self.frame.records_len()
     }
 
     /// Completes the response and returns the buffers to send, in order.
@@ -243,28 +220,11 @@ impl FetchResponseWriter {
         assert_eq!(self.topics_left, 0, "fewer topics written than declared");
         assert_eq!(self.partitions_left, 0, "fewer partitions written than declared");
         self.response_tags(endpoints, private)?;
-        let len = self.out.len() - LENGTH_BYTES + self.records_len;
-        let wire_len = i32::try_from(len).map_err(|_| WireError::TooLarge(len))?;
-        let mut buffer = self.out.into_buffer();
-        (&mut buffer[..LENGTH_BYTES]).put_i32(wire_len);
-        if self.chunked_len < buffer.len() {
-            self.chunks.push(ResponseChunk::OutUpTo(buffer.len()));
-        }
-        let out = buffer.freeze();
-        let mut start = 0;
-        let chunks = self.chunks.into_iter().map(|chunk| match chunk {
-            ResponseChunk::Records(bytes) => bytes,
-            ResponseChunk::OutUpTo(end) => {
-                let bytes = out.slice(start..end);
-                start = end;
-                bytes
-            }
-        });
-        Ok(chunks.collect())
+        self.frame.finish()
     }
 
     fn partition_fields(&mut self, partition: &FetchedPartition<'_>) -> Result<(), WireError> {
-        let out = &mut self.out;
+        let out = &mut self.frame.out;
         out.i32(partition.index);
         out.i16(partition.error_code);
         out.i64(Offset::to_wire(partition.high_watermark));
@@ -288,10 +248,10 @@ impl FetchResponseWriter {
         let FetchedPartition { diverging_epoch, current_leader, snapshot_id, .. } = partition;
         // Most partitions have no tagged fields, and this shortcut avoids the allocation in `Writer::tagged`.
         if diverging_epoch.is_none() && current_leader.is_none() && snapshot_id.is_none() {
-            self.out.no_tagged();
+            self.frame.out.no_tagged();
             return Ok(());
         }
-        self.out.tagged(|tags| {
+        self.frame.out.tagged(|tags| {
             if let Some(diverging) = diverging_epoch {
                 tags.field(0, |out| {
                     out.i32(diverging.epoch.get());
@@ -323,7 +283,7 @@ impl FetchResponseWriter {
     fn response_tags(&mut self, endpoints: &[NodeEndpoint<'_>], private: Option<&[u8]>) -> Result<(), WireError> {
         let with_endpoints = self.version >= ENDPOINTS_FROM && !endpoints.is_empty();
         let private = if self.version >= PRIVATE_FROM { private } else { None };
-        self.out.tagged(|tags| {
+        self.frame.out.tagged(|tags| {
             if with_endpoints {
                 tags.field(0, |out| {
                     out.length(Some(endpoints.len()))?;

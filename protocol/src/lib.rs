@@ -11,7 +11,8 @@
 //! - [`consumer`] decodes the assignments of groups, and finds the aborted batches of a fetch.
 //! - [`mirror`] has the rules for copying a log from another cluster at the same offsets.
 //! - [`produce_view`], [`fetch_view`] and [`fetch_response`] are hand-written, zero-copy replacements for the generated
-//!   Produce and Fetch types on the hot path. They share [`topic_ref`].
+//!   Produce and Fetch types on the hot path. They share [`topic_ref`]. [`share_fetch_response`] does the same for the
+//!   responses to ShareFetch.
 //!
 //! # Example
 //!
@@ -44,5 +45,7 @@ pub mod list_offsets;
 pub mod messages;
 pub mod mirror;
 pub mod produce_view;
+pub mod share_fetch_response;
+mod spliced_frame;
 pub mod topic_ref;
 pub mod transaction;

@@ -92,7 +92,7 @@ class CountChecker:
 
 def start_application(sandbox, bootstrap, state_dir, config=None):
     config = {**STREAMS_CONFIG, "bootstrap.servers": bootstrap, "state.dir": sandbox.path / state_dir, **(config or {})}
-    args = [f"{key}={value}" for key, value in config.items()]
+    args = [f"{key}={value}" for key, value in config.items() if value is not None]
     # RocksDB unpacks its library, and a killed JVM does not delete it.
     variables = {"ROCKSDB_SHAREDLIB_DIR": str(sandbox.path)}
     return spawn_java(sandbox, JAVA_DIR / "StreamsCounts.java", *args, variables=variables)
@@ -132,6 +132,44 @@ def test_counts_are_exact_across_crashes_and_state_is_restored(sandbox):
     producing.join()
     assert checker.producer.flush(60) == 0
     checker.wait_for_progress(application)
+    assert checker.seen == checker.expected
+
+
+@pytest.mark.full
+def test_streams_group_with_a_standby_counts_exactly_while_brokers_and_instances_crash(sandbox, kafka_tools):
+    timeouts = {"group.streams.min.session.timeout.ms": 6000, "group.streams.min.heartbeat.interval.ms": 500}
+    cluster = sandbox.dev_cluster(timeouts)
+    for topic in ["lines", *OUTPUT_TOPICS]:
+        cluster.create_topic(topic, PARTITIONS)
+    overrides = ["num.standby.replicas=1", "session.timeout.ms=10000", "heartbeat.interval.ms=500"]
+    cluster.admin("config", "alter", "--group", "counts", *(f"streams.{override}" for override in overrides))
+    # With this protocol, the broker decides the timeouts.
+    config = {"group.protocol": "streams", "consumer.session.timeout.ms": None, "consumer.heartbeat.interval.ms": None}
+    first, second = (start_application(sandbox, cluster.bootstrap, name, config) for name in ("first", "second"))
+    checker = CountChecker(sandbox, cluster.bootstrap)
+
+    def count_lines(application, fault=lambda: None):
+        for number in range(200):
+            checker.produce_line()
+            time.sleep(0.01)
+            if number == 100:
+                fault()
+        assert checker.producer.flush(60) == 0
+        checker.wait_for_progress(application)
+
+    def has_standbys():
+        tool = kafka_tools.connected_to(cluster.bootstrap)
+        return tool("streams.StreamsGroupCommand", "--describe", "--group", "counts", "--members").count("STANDBY") == 2
+
+    count_lines(first)
+    wait_for("a standby on both instances", has_standbys, 90)
+    described = cluster.admin("group", "describe", "counts")
+    assert (described["type"], len(described["members"])) == ("streams", 2)
+    for broker in BROKERS:
+        count_lines(first, lambda: cluster.kill(broker))
+        cluster.restart(broker)
+        cluster.wait_for_isr(set(cluster.topics("--internal")) - {"__remote_wal_log_metadata"})
+    count_lines(second, first.kill)
     assert checker.seen == checker.expected
 
 

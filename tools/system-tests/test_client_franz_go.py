@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.full, pytest.mark.serial, pytest.mark.timeout(1500)]
 PACKAGE = "github.com/twmb/franz-go/pkg/kgo"
 
 # The reasons for which the suite may skip a test.
-EXPECTED_SKIP = re.compile("does not support share groups|skipping SCRAM|skipping OAUTHBEARER|still takes produce v2")
+EXPECTED_SKIP = re.compile("skipping SCRAM|skipping OAUTHBEARER|still takes produce v2")
 
 # This test stops polling after any two topics, although it also subscribes to a third, `__consumer_offsets`.
 # With several brokers, that topic can arrive before one of the two that the test expects.

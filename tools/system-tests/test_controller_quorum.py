@@ -109,6 +109,6 @@ def test_levels_are_shown_and_checked_by_kafka_features(sandbox, kafka_tools):
         return finalized["sakia.version"], finalized["kraft.version"]
 
     tool("FeatureCommand", "upgrade", "--release-version", "4.4")
-    assert levels() == ("1", "1")
-    with pytest.raises(CommandError, match="supports levels 1 to 1"):
-        tool("FeatureCommand", "upgrade", "--feature", "sakia.version=2")
+    assert levels() == ("2", "1")
+    with pytest.raises(CommandError, match="supports levels 1 to 2"):
+        tool("FeatureCommand", "upgrade", "--feature", "sakia.version=3")

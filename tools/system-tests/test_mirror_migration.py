@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource
 
 from support.cluster import CommandError, EmbeddedBucketCluster
 from support.confluent import committed_offset, open_consumer
-from support.java_tools import JAVA_DIR, spawn_java
+from support.java_tools import spawn_java
 from support.kafka_broker import KafkaBroker, ZooKeeperKafka
 from support.mirror import mirror_findings, mirror_status, promote, read_records, start_mirror, wait_until_copied
 from support.protocol.client import Connection
@@ -125,20 +125,12 @@ def test_check_quotes_names_and_notices_a_source_that_allows_everyone(sandbox, c
     assert findings["allow.everyone.if.no.acl.found"]["items"][:-1] == ["open"]
 
 
-def test_check_lists_share_groups_and_streams_groups(sandbox, source, cluster):
+def test_check_lists_share_groups(sandbox, source, cluster):
     source.create("queue")
     arguments = ["--bootstrap-server", source.address, "--topic", "queue", "--group", "workers"]
     spawn_java(sandbox, "org.apache.kafka.tools.consumer.ConsoleShareConsumer", *arguments)
-    source.create("lines")
-    streams = {"bootstrap.servers": source.address, "application.id": "counts", "group.protocol": "streams"}
-    streams["state.dir"] = sandbox.path / "state"
-    arguments = [f"{key}={value}" for key, value in streams.items()]
-    variables = {"ROCKSDB_SHAREDLIB_DIR": str(sandbox.path)}
-    spawn_java(sandbox, JAVA_DIR / "StreamsCounts.java", *arguments, variables=variables)
-    expected = {"share-groups", "streams-groups"}
-    wait_for("the groups", lambda: expected <= mirror_findings(cluster, source.address).keys(), 90)
-    findings = mirror_findings(cluster, source.address)
-    assert (findings["share-groups"]["items"], findings["streams-groups"]["items"]) == (["workers"], ["counts"])
+    findings = wait_for("the group", lambda: mirror_findings(cluster, source.address).get("share-groups"), 90)
+    assert findings["items"] == ["workers"]
 
 
 def test_nothing_is_copied_while_the_configs_of_the_source_are_unreadable(sandbox, source, cluster):

@@ -102,8 +102,8 @@ def test_replicas_are_added_moved_and_removed_and_a_move_is_cancelled(sandbox):
         cluster.admin("broker", "unregister", 3, "--yes")
     cluster.run("broker", "unregister", 4, "--yes")
     wait_for("broker 4 to be gone", lambda: cluster.registered(1) == [1, 2, 3], 10)
-    assert {it["feature"]: it["level"] for it in cluster.admin("cluster", "features")}["sakia.version"] == 1
-    cluster.run("cluster", "features", "--finalize", 1, "--yes")
+    assert {it["feature"]: it["level"] for it in cluster.admin("cluster", "features")}["sakia.version"] == 2
+    cluster.run("cluster", "features", "--finalize", 2, "--yes")
     with pytest.raises(CommandError, match="INVALID_UPDATE_VERSION"):
         cluster.admin("cluster", "features", "--finalize", 99, "--dry-run")
 

@@ -66,4 +66,6 @@ def test_restore_continues_from_the_recorded_plan_and_seeds(cluster, recording):
     cluster.start_all()
     logs = {name: log for name, log in contents["logs"].items() if name.startswith("restored-")}
     offsets = {"restored": contents["offsets"]["restored"]}
-    cluster.assert_serves({"logs": logs, "offsets": offsets, "users": {"restored": contents["users"]["restored"]}})
+    shares = {name: it for name, it in contents.get("shares", {}).items() if name.startswith("restored-")}
+    users = {"restored": contents["users"]["restored"]}
+    cluster.assert_serves({"logs": logs, "offsets": offsets, "shares": shares, "users": users})

@@ -14,9 +14,9 @@ use crate::keys::Effect;
 use crate::values::{first_error, invalid, missing};
 use crate::wal::HEDGE_PERCENT;
 use crate::{
-    BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
-    DynamicValues, HostResources, IoDriverChoice, Listener, MemoryConfig, QuorumConfig, RawProperties, ShardCpus,
-    TieredStorageConfig, TopicConfig, WalConfig, ZoneRanges, consumer_group, security, tiered, wal,
+    BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, DynamicValues, GroupConfigs,
+    HostResources, IoDriverChoice, Listener, MemoryConfig, QuorumConfig, RawProperties, ShardCpus, ShareBrokerConfig,
+    TieredStorageConfig, TopicConfig, WalConfig, ZoneRanges, group, security, tiered, wal,
 };
 
 /// A value of `process.roles`.
@@ -72,8 +72,10 @@ pub struct GroupConfig {
     pub max_group_size: usize,
     /// Whether `group.coordinator.rebalance.protocols` includes `consumer`.
     pub consumer_protocol_enabled: bool,
-    /// The config of a consumer group (KIP-848) that has no overrides.
-    pub consumer: ConsumerGroupConfig,
+    /// Whether it includes `streams`.
+    pub streams_protocol_enabled: bool,
+    /// The config of a group that has no overrides.
+    pub defaults: GroupConfigs,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -212,6 +214,7 @@ pub struct BrokerConfig {
     pub cleaner: CleanerConfig,
     pub replica: ReplicaConfig,
     pub groups: GroupConfig,
+    pub shares: ShareBrokerConfig,
     pub transactions: TransactionConfig,
     pub wal: WalConfig,
     pub tiered_storage: TieredStorageConfig,
@@ -257,7 +260,7 @@ impl BrokerConfig {
             tiered::validate(&config),
             config.topic_defaults.compaction.validate("log.cleaner."),
             config.topic_defaults.compression.validate(),
-            consumer_group::validate(&config.groups.consumer),
+            group::validate(&config.groups.defaults),
         ];
         errors.extend(constraints.into_iter().filter_map(Result::err));
         (config, errors)
@@ -330,6 +333,7 @@ impl BrokerConfig {
             cleaner: CleanerConfig::default(),
             replica: ReplicaConfig::default(),
             groups: GroupConfig::default(),
+            shares: ShareBrokerConfig::default(),
             transactions: TransactionConfig::default(),
             wal: WalConfig {
                 put_hedge_percent: HEDGE_PERCENT,

@@ -21,11 +21,18 @@ const TYPE_EXCEPTIONS: &[(&str, ValueType)] = &[
     ("leader.imbalance.check.interval.seconds", ValueType::Long),
     ("listener.security.protocol.map", ValueType::String),
     ("offsets.topic.replication.factor", ValueType::Short),
+    ("share.coordinator.state.topic.min.isr", ValueType::Short),
+    ("share.coordinator.state.topic.replication.factor", ValueType::Short),
     ("transaction.state.log.replication.factor", ValueType::Short),
 ];
 
-/// The security keys whose default in Kafka is empty and not null.
-const EMPTY_DEFAULTS: &[&str] = &["authorizer.class.name", "sasl.oauthbearer.expected.audience", "ssl.cipher.suites"];
+/// The keys whose default in Kafka is empty and not null.
+const EMPTY_DEFAULTS: &[&str] = &[
+    "authorizer.class.name",
+    "group.streams.rack.aware.assignment.tags",
+    "sasl.oauthbearer.expected.audience",
+    "ssl.cipher.suites",
+];
 
 /// The kinds of resources that have configs in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -263,9 +270,16 @@ impl<'a> ConfigDescriber<'a> {
 
     /// Describes a group that has the given overrides. The group does not have to exist.
     pub fn group(&self, overrides: Option<&Configs>) -> Vec<ConfigEntry> {
-        let describe = |key: &'static ConfigKey| match overrides.and_then(|overrides| overrides.get(key.name)) {
-            Some(value) => self.inheriting_entry(key, value, Some(ConfigSource::Group)),
-            None => self.inheriting_entry(key, self.broker_value(key.default), None),
+        let describe = |key: &'static ConfigKey| {
+            let own = overrides.and_then(|overrides| overrides.get(key.name));
+            let is_inherited = key.default.starts_with("group.");
+            let default = if is_inherited { self.broker_value(key.default) } else { key.default };
+            let mut entry = self.inheriting_entry(key, own.map_or(default, |it| it), own.map(|_| ConfigSource::Group));
+            if !is_inherited && find_key(GROUP_KEYS, key.name).is_some() {
+                let value = Some(default.to_owned());
+                entry.synonyms.push(ConfigSynonym { name: key.name.into(), value, source: ConfigSource::Default });
+            }
+            entry
         };
         let is_set = |key: &&ConfigKey| overrides.is_some_and(|overrides| overrides.contains_key(key.name));
         GROUP_KEYS.iter().chain(INERT_GROUP_KEYS.iter().filter(is_set)).map(describe).collect()

@@ -23,7 +23,7 @@ use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
 use crate::values::{closest_name, first_error, invalid, validate_value};
 use crate::{
     BROKER_KEYS, BrokerConfig, CORDONED_LOG_DIRS, ConfigError, ConfigKey, ConfigValues, TOPIC_KEYS, UNCLEAN_ELECTION,
-    consumer_group, find_key, find_scoped_key, is_security_key, keys, quota, security, wal, zone_ranges,
+    find_key, find_scoped_key, group, is_security_key, keys, quota, security, wal, zone_ranges,
 };
 
 /// Precedes the name under which the metadata log stores an operator's cluster default for one of [`published_keys`].
@@ -324,7 +324,7 @@ fn apply(at_startup: &BrokerConfig, values: DynamicValues) -> Result<BrokerConfi
     wal::validate_upload_interval(&config.wal)?;
     config.topic_defaults.compaction.validate("log.cleaner.")?;
     config.topic_defaults.compression.validate()?;
-    consumer_group::validate(&config.groups.consumer)?;
+    group::validate(&config.groups.defaults)?;
     validate_cordoned_dirs(&config)?;
     Ok(config)
 }

@@ -9,6 +9,9 @@ pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";
 
+/// The topic that stores which records each share group has completed.
+pub const SHARE_STATE_TOPIC: &str = "__share_group_state";
+
 /// The topic that describes uploaded WAL objects for tools and other readers (R24).
 pub const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
 
@@ -23,7 +26,7 @@ pub fn wal_metadata_partition_of(image: &Image, broker: BrokerId) -> Option<Topi
 
 /// Returns whether the topic stores the state of coordinators, which replay it from the start.
 pub fn is_coordinator_topic(name: &str) -> bool {
-    name == OFFSETS_TOPIC || name == TRANSACTION_STATE_TOPIC
+    [OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, SHARE_STATE_TOPIC].contains(&name)
 }
 
 /// Returns whether the topic is internal. Clients cannot delete an internal topic.

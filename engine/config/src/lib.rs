@@ -7,7 +7,7 @@
 //! `values` validates the contents of `server.properties`, and [`BrokerConfig`] is built from the result. `startup`
 //! wraps both for operators: it tolerates what Kafka tolerates, and reports all problems at once.
 //!
-//! A [`TopicConfig`] is a topic's overrides applied to the broker's defaults, and a [`ConsumerGroupConfig`] is the
+//! A [`TopicConfig`] is a topic's overrides applied to the broker's defaults, and a [`GroupConfigs`] is the
 //! same for a group. `cpu` assigns the broker's threads to the CPUs of a machine.
 //!
 //! `dynamic` applies the values that operators have stored in the metadata log, and `loggers` holds the log levels.
@@ -21,10 +21,10 @@
 mod broker;
 mod compaction;
 mod compression;
-mod consumer_group;
 mod cpu;
 mod describe;
 mod dynamic;
+mod group;
 mod host;
 pub mod internal_topics;
 mod keys;
@@ -52,7 +52,6 @@ mod zone_ranges;
 pub use broker::{BrokerConfig, ProcessRole, absolute_log_dir};
 pub use compaction::{CleanerConfig, CleanupPolicy, TopicCompactionConfig};
 pub use compression::TopicCompressionConfig;
-pub use consumer_group::{AssignorKind, ConsumerGroupConfig, MigrationPolicy};
 pub use cpu::{
     Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, Neighbors, ShardCpus, UnpinnedReason,
 };
@@ -60,6 +59,10 @@ pub use describe::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, Re
 pub use dynamic::{
     DynamicBrokerConfig, DynamicConfigError, DynamicScope, DynamicValues, SkippedValue, broker_list_default,
     remove_secret_configs,
+};
+pub use group::{
+    AssignorKind, Bounded, ConsumerGroupConfig, GroupConfigs, MembershipConfig, MigrationPolicy, OffsetReset,
+    ShareBrokerConfig, ShareGroupConfig, StreamsGroupConfig,
 };
 pub use host::{HostResources, IoDriverChoice};
 pub use keys::{

@@ -43,7 +43,7 @@ pub fn reference_markdown() -> String {
         let _ = writeln!(page, "| {} | {mode} | {}{roles}{listeners} |", first_cells(key), key.documentation);
     }
     let _ = write!(page, "\n{}", UNSUPPORTED_BROKER_KEYS.markdown());
-    for (title, keys) in [("Topic", TOPIC_KEYS), ("Consumer group", GROUP_KEYS)] {
+    for (title, keys) in [("Topic", TOPIC_KEYS), ("Group", GROUP_KEYS)] {
         let _ = writeln!(page, "\n## {title}\n\n| Key | Type | Default | Description |\n| --- | --- | --- | --- |");
         for key in keys {
             let _ = writeln!(page, "| {} | {} |", first_cells(key), key.documentation);

@@ -132,6 +132,8 @@ pub struct TopicConfig {
     pub follower_throttled_replicas: ThrottledReplicas,
     /// `mirror.state`.
     pub mirror_state: MirrorState,
+    /// `errors.deadletterqueue.group.enable`.
+    pub is_dead_letter_queue: bool,
     /// `mirror.source`.
     pub mirror_source: String,
     /// The broker's `remote.log.storage.system.enable`.

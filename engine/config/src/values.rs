@@ -528,7 +528,8 @@ mod tests {
         for key in BROKER_KEYS.iter().filter(|s| !s.default.is_empty()) {
             validate_value(key, key.default).expect(key.name);
         }
-        for key in TOPIC_KEYS.iter().chain(GROUP_KEYS).filter(|s| !s.default.is_empty()) {
+        let inheriting = GROUP_KEYS.iter().filter(|s| s.default.starts_with("group."));
+        for key in TOPIC_KEYS.iter().filter(|s| !s.default.is_empty()).chain(inheriting) {
             assert!(find_key(BROKER_KEYS, key.default).is_some(), "{}", key.name);
         }
     }

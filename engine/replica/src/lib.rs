@@ -4,7 +4,7 @@
 //!
 //! | layer | modules | responsibility |
 //! | --- | --- | --- |
-//! | 4 | [`replica_fetcher`], [`coordinators`], [`fetch_session`] | services that run on every shard |
+//! | 4 | [`replica_fetcher`], [`share_fetch`], [`coordinators`], [`fetch_session`] | services on every shard |
 //! | 3 | [`replica_manager`], [`cluster`] | a shard's partitions; the broker's session with the controller |
 //! | 2 | [`partition`] | one replica: its log, role and delayed operations |
 //! | 1 | [`shard`] | what all partitions of a shard share |
@@ -24,3 +24,4 @@ pub mod placement;
 pub mod replica_fetcher;
 pub mod replica_manager;
 pub mod shard;
+pub mod share_fetch;

@@ -1,13 +1,23 @@
-//! Describes groups in the same way for the classic protocol and for the consumer protocol (KIP-848).
+//! Describes groups of all types in the same way.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use crate::api::error::ErrorCode;
 use crate::consumer::decode_assignment;
-use crate::messages::{consumer_group_describe, describe_groups};
+use crate::messages::{consumer_group_describe, describe_groups, share_group_describe, streams_group_describe};
+
+pub const CLASSIC: &str = "classic";
 
 /// The group type of KIP-848, and the protocol type of classic groups whose members are consumers.
 pub const CONSUMER: &str = "consumer";
+
+/// The group type of KIP-932.
+pub const SHARE: &str = "share";
+
+/// The group type of KIP-1071.
+pub const STREAMS: &str = "streams";
 
 /// The description of a group, or the error with which the broker has rejected the request for it.
 #[derive(Clone, Debug)]
@@ -15,7 +25,7 @@ pub struct GroupDescription {
     pub group_id: String,
     pub error: ErrorCode,
     pub error_message: Option<String>,
-    /// `classic` or `consumer`.
+    /// `classic`, `consumer`, `share` or `streams`.
     pub group_type: &'static str,
     pub state: String,
     /// The kind of client, such as `consumer` or `connect`.
@@ -73,7 +83,7 @@ impl From<describe_groups::DescribedGroup> for GroupDescription {
             group_id: group.group_id,
             error: if is_missing { ErrorCode::GroupIdNotFound } else { ErrorCode::from_wire(group.error_code) },
             error_message: group.error_message,
-            group_type: "classic",
+            group_type: CLASSIC,
             state: group.group_state,
             protocol_type: group.protocol_type,
             assignor: group.protocol_data,
@@ -102,6 +112,66 @@ impl From<consumer_group_describe::DescribedGroup> for GroupDescription {
             state: group.group_state,
             protocol_type: CONSUMER.to_owned(),
             assignor: group.assignor_name,
+            members: members.collect(),
+        }
+    }
+}
+
+impl From<share_group_describe::DescribedGroup> for GroupDescription {
+    fn from(group: share_group_describe::DescribedGroup) -> Self {
+        let members = group.members.into_iter().map(|member| {
+            let topics = member.assignment.topic_partitions.into_iter();
+            MemberDescription {
+                member_id: member.member_id,
+                instance_id: None,
+                client_id: member.client_id,
+                client_host: member.client_host,
+                assignment: Assignment::Decoded(topics.map(|topic| (topic.topic_name, topic.partitions)).collect()),
+            }
+        });
+        Self {
+            group_id: group.group_id,
+            error: ErrorCode::from_wire(group.error_code),
+            error_message: group.error_message,
+            group_type: SHARE,
+            state: group.group_state,
+            protocol_type: SHARE.to_owned(),
+            assignor: group.assignor_name,
+            members: members.collect(),
+        }
+    }
+}
+
+/// A member's assignment has the partitions that its active tasks read.
+impl From<streams_group_describe::DescribedGroup> for GroupDescription {
+    fn from(group: streams_group_describe::DescribedGroup) -> Self {
+        let subtopologies = group.topology.and_then(|topology| topology.subtopologies).unwrap_or_default();
+        let sources = subtopologies.into_iter().map(|it| {
+            let repartitioned = it.repartition_source_topics.into_iter().map(|topic| topic.name);
+            (it.subtopology_id, it.source_topics.into_iter().chain(repartitioned).collect())
+        });
+        let sources: BTreeMap<String, Vec<String>> = sources.collect();
+        let members = group.members.into_iter().map(|member| {
+            let topics = member.assignment.active_tasks.iter().flat_map(|tasks| {
+                let names = sources.get(&tasks.subtopology_id).into_iter().flatten();
+                names.map(|name| (name.clone(), tasks.partitions.clone()))
+            });
+            MemberDescription {
+                assignment: Assignment::Decoded(topics.collect()),
+                member_id: member.member_id,
+                instance_id: member.instance_id,
+                client_id: member.client_id,
+                client_host: member.client_host,
+            }
+        });
+        Self {
+            group_id: group.group_id,
+            error: ErrorCode::from_wire(group.error_code),
+            error_message: group.error_message,
+            group_type: STREAMS,
+            state: group.group_state,
+            protocol_type: STREAMS.to_owned(),
+            assignor: group.assignor_name.unwrap_or_default(),
             members: members.collect(),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! - [`ClientSession`] is the state of one connection: its client ID, its correlation IDs and its [`ApiVersions`].
 //! - [`response_length`] and [`decode_response`] read the frames that a driver receives.
-//! - [`GroupDescription`] presents groups of the classic and the consumer protocol alike.
+//! - [`GroupDescription`] presents groups of all types alike.
 //! - `requests` adds constructors to the requests that several clients send, and accessors to their responses.
 //! - `retriable` says after which error codes a client tries again.
 //!
@@ -16,6 +16,6 @@ mod session;
 mod versions;
 
 pub use framing::{FrameError, decode_any_response, decode_response, response_length};
-pub use groups::{CONSUMER, GroupDescription, MemberDescription};
+pub use groups::{CLASSIC, CONSUMER, GroupDescription, MemberDescription, SHARE, STREAMS};
 pub use session::ClientSession;
 pub use versions::ApiVersions;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::ApiKey;
-use crate::header::encode_response;
+use crate::header::{LENGTH_BYTES, encode_response};
 use crate::ids::Uuid;
 use crate::messages::fetch as message;
 

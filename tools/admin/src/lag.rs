@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sakia_protocol::ids::{BrokerId, TopicId};
 use sakia_protocol::messages::describe_lag::{DescribeLagRequest, DescribeLagResponse, LagOffset, OffsetLag};
+use sakia_protocol::messages::describe_share_group_offsets::DescribedGroup;
 use sakia_protocol::messages::offset_fetch::OffsetFetchResponseGroup;
 use serde::Serialize;
 
@@ -56,6 +57,14 @@ pub struct TopicOffsets {
     pub topic: Arc<TopicMetadata>,
     /// The partition indexes with their committed offsets. It is not empty.
     pub partitions: Vec<(i32, i64)>,
+    /// The lags of a share group by partition index. It may have finished records above its offsets.
+    pub share_lags: BTreeMap<i32, i64>,
+}
+
+impl TopicOffsets {
+    pub fn new(topic: Arc<TopicMetadata>, partitions: Vec<(i32, i64)>) -> Self {
+        Self { topic, partitions, share_lags: BTreeMap::new() }
+    }
 }
 
 impl CommittedOffsets {
@@ -64,16 +73,29 @@ impl CommittedOffsets {
             let topic = metadata.topics.get(&entry.name)?;
             let committed = entry.partitions.iter().filter(|partition| partition.committed_offset >= 0);
             let partitions: Vec<_> = committed.map(|it| (it.partition_index, it.committed_offset)).collect();
-            (!partitions.is_empty()).then(|| TopicOffsets { topic: topic.clone(), partitions })
+            (!partitions.is_empty()).then(|| TopicOffsets::new(topic.clone(), partitions))
         });
         Self(topics.collect())
+    }
+
+    /// Returns the start offsets of a share group, or `None` if any of them has failed to be read.
+    pub fn of_share_group(metadata: &ClusterMetadata, group: &DescribedGroup) -> Option<Self> {
+        let topics = group.topics.iter().filter_map(|entry| {
+            let topic = metadata.topics.get(&entry.topic_name)?.clone();
+            let started = || entry.partitions.iter().filter(|partition| partition.start_offset >= 0);
+            let partitions: Vec<_> = started().map(|it| (it.partition_index, it.start_offset)).collect();
+            let share_lags = started().filter_map(|it| Some((it.partition_index, from_wire(it.lag)?))).collect();
+            (!partitions.is_empty()).then_some(TopicOffsets { topic, partitions, share_lags })
+        });
+        let mut partitions = group.topics.iter().flat_map(|topic| &topic.partitions);
+        (group.error_code == 0 && partitions.all(|it| it.error_code == 0)).then(|| Self(topics.collect()))
     }
 }
 
 /// Returns the requests with which the leaders describe the offsets. Offsets that groups share are asked for once.
 pub fn lag_requests<'a>(topics: impl IntoIterator<Item = &'a TopicOffsets>) -> Vec<(BrokerId, DescribeLagRequest)> {
     let mut by_leader: BTreeMap<BrokerId, BTreeSet<(TopicId, i32, i64)>> = BTreeMap::new();
-    for TopicOffsets { topic, partitions } in topics {
+    for TopicOffsets { topic, partitions, .. } in topics {
         for &(index, offset) in partitions {
             if let Some(leader) = topic.partition(index).and_then(|partition| partition.leader) {
                 by_leader.entry(leader).or_default().insert((topic.id, index, offset));
@@ -105,13 +127,15 @@ impl OffsetLags {
         self.0.get(&(topic.id, index, offset))
     }
 
-    pub fn of_partition(&self, topic: &TopicMetadata, index: i32, offset: i64) -> Lag {
-        let described = self.get(topic, index, offset);
-        Lag::new(described.map(|it| lag(offset, it.high_watermark)), described.and_then(|it| from_wire(it.lag_ms)))
+    /// Returns the lag at one entry of `offsets`.
+    pub fn of_partition(&self, offsets: &TopicOffsets, index: i32, offset: i64) -> Lag {
+        let described = self.get(&offsets.topic, index, offset);
+        let records = offsets.share_lags.get(&index).copied().or(described.map(|it| lag(offset, it.high_watermark)));
+        Lag::new(records, described.and_then(|it| from_wire(it.lag_ms)))
     }
 
-    pub fn of_topic(&self, TopicOffsets { topic, partitions }: &TopicOffsets) -> Lag {
-        partitions.iter().map(|&(index, offset)| self.of_partition(topic, index, offset)).collect()
+    pub fn of_topic(&self, offsets: &TopicOffsets) -> Lag {
+        offsets.partitions.iter().map(|&(index, offset)| self.of_partition(offsets, index, offset)).collect()
     }
 }
 
@@ -128,8 +152,7 @@ mod tests {
     #[test]
     fn lag_is_the_sum_of_the_records_and_the_largest_age_and_is_partial_without_a_leader() {
         let orders = Arc::new(topic(vec![partition(&[1], &[1]), partition(&[1], &[1]), partition(&[2], &[2])]));
-        let offsets =
-            |partitions: &[(i32, i64)]| TopicOffsets { topic: orders.clone(), partitions: partitions.to_vec() };
+        let offsets = |partitions: &[(i32, i64)]| TopicOffsets::new(orders.clone(), partitions.to_vec());
         let groups = [offsets(&[(0, 5), (1, 7)]), offsets(&[(0, 5), (2, 0)])];
         let requests = lag_requests(&groups);
         assert_eq!(Vec::from_iter(requests.iter().map(|(_, request)| request.offsets.len())), [2, 1]);
@@ -138,6 +161,8 @@ mod tests {
         lags.add(&requests[0].1, DescribeLagResponse { error_code: 0, lags: vec![described(900), described(40)] });
         lags.add(&requests[1].1, DescribeLagResponse { error_code: 0, lags: vec![OffsetLag::default()] });
         assert_eq!(lags.of_topic(&groups[0]), Lag::new(Some(8), Some(900)));
+        let shared = TopicOffsets { share_lags: [(0, 1)].into(), ..offsets(&[(0, 5), (1, 7)]) };
+        assert_eq!(lags.of_topic(&shared), Lag::new(Some(4), Some(900)));
         let partial = |value| Total { value: Some(value), is_partial: true };
         assert_eq!(lags.of_topic(&groups[1]), Lag { records: partial(5), millis: partial(900) });
     }

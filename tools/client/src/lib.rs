@@ -7,7 +7,7 @@
 //!   it to write and read records.
 //! - The protocol itself is in [`sakia_protocol::client`], which performs no I/O. The load generator drives it on its
 //!   own sockets, with the same [`Connector`].
-//! - [`transactions`] lists and aborts transactions.
+//! - [`transactions`] lists and aborts transactions, and [`share_groups`] reads and changes start offsets.
 //! - [`metrics`] collects the metrics of Sakia's brokers through their Kafka listeners. [`Scraper`] uses HTTP instead.
 //!
 //! Every [`ClientError`] is one line that can be shown to the user.
@@ -39,6 +39,7 @@ mod routing;
 mod sasl;
 mod scraper;
 mod security;
+pub mod share_groups;
 #[cfg(test)]
 mod test_broker;
 mod tls;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::messages::consumer_group_describe::ConsumerGroupDescribeRequest;
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 use sakia_protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
@@ -19,6 +19,8 @@ use sakia_protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
 };
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponseGroup};
+use sakia_protocol::messages::share_group_describe::ShareGroupDescribeRequest;
+use sakia_protocol::messages::streams_group_describe::StreamsGroupDescribeRequest;
 
 use crate::admin::{BROKER_TIMEOUT_MS, NAMES_PER_REQUEST, empty_response};
 use crate::{
@@ -316,27 +318,33 @@ impl Client {
         Ok(response.groups)
     }
 
-    /// Describes a group of either type, or returns `None` if it does not exist. The connected broker must be the
-    /// group's coordinator.
+    /// Describes a group of any type, or returns `None` if it does not exist. The connected broker must be the group's
+    /// coordinator.
     ///
     /// # Errors
     /// Fails if a request fails or is rejected for the group, for example with `NOT_COORDINATOR`.
     pub fn describe_group(&mut self, group: &str) -> Result<Option<GroupDescription>, ClientError> {
-        let request = DescribeGroupsRequest { groups: vec![group.to_owned()], ..Default::default() };
-        let classic = self.call(&request)?.groups.pop().map(GroupDescription::from);
-        // DescribeGroups reports a consumer group like a missing group.
-        let mut found = classic.filter(|found| found.error != ErrorCode::GroupIdNotFound && found.state != "Dead");
-        if found.is_none() && self.versions().highest(ApiKey::ConsumerGroupDescribe).is_some() {
-            let request = ConsumerGroupDescribeRequest { group_ids: vec![group.to_owned()], ..Default::default() };
-            let consumer = self.call(&request)?.groups.pop().map(GroupDescription::from);
-            // Apache Kafka advertises the request even if the protocol is disabled.
-            found = consumer
-                .filter(|found| ![ErrorCode::GroupIdNotFound, ErrorCode::UnsupportedVersion].contains(&found.error));
+        // Each request reports a group of another type like a missing group.
+        macro_rules! return_if_found {
+            ($request:ident { $ids:ident }) => {
+                if self.versions().highest($request::KEY).is_some() {
+                    let request = $request { $ids: vec![group.to_owned()], ..Default::default() };
+                    // Apache Kafka advertises a request even if its protocol is disabled.
+                    let is_missing =
+                        |error| matches!(error, ErrorCode::GroupIdNotFound | ErrorCode::UnsupportedVersion);
+                    let found = self.call(&request)?.groups.pop().map(GroupDescription::from);
+                    if let Some(found) = found.filter(|found| !is_missing(found.error)) {
+                        check(found.error.code(), &format!("group {group}"), found.error_message.as_deref())?;
+                        return Ok(Some(found));
+                    }
+                }
+            };
         }
-        if let Some(found) = &found {
-            check(found.error.code(), &format!("group {group}"), found.error_message.as_deref())?;
-        }
-        Ok(found)
+        return_if_found!(DescribeGroupsRequest { groups });
+        return_if_found!(ConsumerGroupDescribeRequest { group_ids });
+        return_if_found!(ShareGroupDescribeRequest { group_ids });
+        return_if_found!(StreamsGroupDescribeRequest { group_ids });
+        Ok(None)
     }
 }
 
@@ -359,7 +367,7 @@ fn request_for_topics(
 }
 
 /// Checks the error code of a request that changes a group from outside.
-fn check_group(code: i16, resource: &str) -> Result<(), ClientError> {
+pub(crate) fn check_group(code: i16, resource: &str) -> Result<(), ClientError> {
     let hint = match ErrorCode::from_wire(code) {
         ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress | ErrorCode::NonEmptyGroup => {
             Some("the group has active members; stop them first")

@@ -5,6 +5,7 @@
 change or replace an archive; `SHA256SUMS` lists them all.
 """
 
+import contextlib
 import hashlib
 import json
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from differential.session import Session
 from support.cluster import CONTROLLER, RemoteWalCluster
 from support.confluent import open_consumer
 from support.environment import require_program
@@ -44,7 +46,12 @@ CONFIG = {
     "remote.wal.retention.ms": 2**50,
     "group.consumer.session.timeout.ms": 600_000,
     "group.consumer.max.session.timeout.ms": 600_000,
+    "group.share.session.timeout.ms": 600_000,
+    "group.share.max.session.timeout.ms": 600_000,
+    "group.streams.session.timeout.ms": 600_000,
+    "group.streams.max.session.timeout.ms": 600_000,
     "offsets.topic.num.partitions": 2,
+    "share.coordinator.state.topic.num.partitions": 1,
     "transaction.state.log.num.partitions": 1,
     "remote.log.metadata.topic.num.partitions": 1,
     "remote.log.metadata.topic.replication.factor": 2,
@@ -149,24 +156,31 @@ class RecordedCluster(RemoteWalCluster):
                 user["user"]: {SCRAM_MECHANISMS[it["mechanism"]]: it["iterations"] for it in user["credentials"]}
                 for user in users
             },
-            "offsets": {name: offsets for name, (offsets, _) in groups.items()},
+            "offsets": {name: offsets for name, (offsets, it) in groups.items() if it["protocol"] != "share"},
+            "shares": {name: offsets for name, (offsets, it) in groups.items() if it["protocol"] == "share"},
             "members": {name: members for name, (_, members) in groups.items()},
         }
 
     def _groups(self):
         """Returns the committed offsets and the members of each group."""
-        groups = {}
+        groups, newer = {}, {}
         for node in self.brokers:
             with self.connect(node) as client:
                 for group in checked(client.call("ListGroups", 5))["groups"]:
                     name = group["group"]
+                    if group["type"] == "share":
+                        newer[name] = self._share_offsets(node, name), self._members(node, name, "share")
+                        continue
                     fetched = checked(client.call("OffsetFetch", 7, group=name, topics=None))
                     offsets = {
                         f"{topic['name']}-{entry['index']}": [entry["offset"], entry["leader_epoch"], entry["metadata"]]
                         for topic in fetched["topics"]
                         for entry in topic["partitions"]
                     }
-                    groups[name] = offsets, group["type"]
+                    if group["type"] == "streams":
+                        newer[name] = offsets, self._members(node, name, "streams")
+                    else:
+                        groups[name] = offsets, group["type"]
         admin = AdminClient({"bootstrap.servers": self.bootstrap})
         for name, future in admin.describe_consumer_groups(list(groups)).items() if groups else ():
             members = {
@@ -175,7 +189,31 @@ class RecordedCluster(RemoteWalCluster):
             }
             offsets, protocol = groups[name]
             groups[name] = offsets, {"protocol": protocol, "assignments": members}
-        return groups
+        return groups | newer
+
+    @contextlib.contextmanager
+    def session(self, node):
+        """Yields a client that has the fields of protocol/schema."""
+        session = Session(self.address(node), prefix="unused-")
+        try:
+            yield session
+        finally:
+            session.disconnect()
+
+    def _share_offsets(self, node, name):
+        with self.session(node) as session:
+            [group] = session.prepare("DescribeShareGroupOffsets", 1, {"groups": [{"group_id": name}]})["groups"]
+        return {
+            f"{topic['topic_name']}-{entry['partition_index']}": [entry["start_offset"], entry["lag"]]
+            for topic in group["topics"]
+            for entry in topic["partitions"]
+        }
+
+    def _members(self, node, name, protocol):
+        """Returns the whole description of a share group or a streams group, which librdkafka cannot describe."""
+        with self.session(node) as session:
+            [group] = session.prepare(f"{protocol.title()}GroupDescribe", 1, {"group_ids": [name]})["groups"]
+        return {"protocol": protocol, "description": json.loads(json.dumps(group, default=bytes.hex))}
 
     def logs(self, partitions):
         """Reads each (topic, partition) at both isolation levels, and looks up the timestamp of its middle record."""

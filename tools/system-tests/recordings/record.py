@@ -12,6 +12,8 @@ import tarfile
 
 from confluent_kafka import Producer, TopicPartition
 
+from differential.areas import share_groups, streams_groups
+from differential.session import Topic, has_no_errors
 from recordings import CONTENTS_FILE, DIRECTORY, GROUP, OPEN_TRANSACTION, PASSWORD, RecordedCluster, checked
 from support.confluent import first_offset, open_consumer, poll_until
 from support.environment import data_root
@@ -27,13 +29,14 @@ EXPECTED_FILES = [
     "node-3/__cluster_metadata-0/snapshot-*",
     "node-3/__cluster_metadata-0/*.log",
     "node-2/.kafka_cleanshutdown",
+    "node-1/__share_group_state-0/*.log",
     "node-1/journal.*/*.journal",
     "node-1/compacted-0/cleaner-checkpoint",
     *(f"node-1/local-0/*.{extension}" for extension in ("log", "index", "timeindex", "txnindex", "snapshot")),
     "bucket/tiered/*/*/0/*/=contents",
     "bucket/wal/*/wal/1/*/=*",
     "bucket/wal/*/gapless/1/*/=checkpoint-*",
-    *(f"bucket/wal/backups/*/*/{kind}/*" for kind in ("metadata", "offsets", "plans", "seeds")),
+    *(f"bucket/wal/backups/*/*/{kind}/*" for kind in ("metadata", "offsets", "shares", "plans", "seeds")),
     "bucket/tiered/backups/*/*/logs/*",
 ]
 TIMESTAMPS_MS = itertools.count(1_700_000_000_000, 1000)
@@ -95,6 +98,33 @@ def wait_for_backups(cluster, brokers):
     wait_for("the backups to be current", is_current, 60)
 
 
+def coordinator_of(cluster, group):
+    def find():
+        with cluster.connect() as client:
+            found = client.call("FindCoordinator", 3, key=group)
+        return found["error"] == 0 and found["node"]
+
+    return wait_for("the coordinator", find, 30)
+
+
+def start_queue(cluster, group, topic):
+    """Leaves records of partition 1 in each state that a share group stores."""
+    with cluster.session(coordinator_of(cluster, group)) as session:
+        reset = {"group_id": group, "topics": [{"topic_name": topic, "partitions": [{"partition_index": 1}]}]}
+        response = session.prepare("AlterShareGroupOffsets", 0, reset, until=has_no_errors)
+    topic = Topic(topic, response["responses"][0]["topic_id"])
+    types = [share_groups.ACCEPT, share_groups.RELEASE, share_groups.ACCEPT, share_groups.REJECT]
+    requests = {
+        "ShareFetch": share_groups.fetch(group, topic, max_records=4, share_acquire_mode=1, max_wait_ms=10_000),
+        "ShareAcknowledge": share_groups.acknowledgement(group, topic, share_groups.FINAL_EPOCH, (0, 3, *types)),
+    }
+    with cluster.session(1) as session:
+        for api, request in requests.items():
+            request["topics"][0]["partitions"][0]["partition_index"] = 1
+            response = session.prepare(api, 2, request)
+            assert has_no_errors(response), response
+
+
 def populate(cluster, name):
     """Adds one of everything that a restore keeps."""
     password = cluster.sandbox.path / "password"
@@ -110,6 +140,7 @@ def populate(cluster, name):
         wait_until_first_segment_is_only_remote(cluster, topic)
     with open_consumer(cluster.bootstrap, name) as consumer:
         consumer.commit(offsets=[TopicPartition(f"{name}-object", 1, 17, "metadata")], asynchronous=False)
+    start_queue(cluster, f"{name}-queue", f"{name}-object")
 
 
 def populate_disks(cluster):
@@ -146,6 +177,17 @@ def join_groups(cluster):
         consumer.subscribe(["logged-object"])
         list(poll_until(consumer, consumer.assignment, 60))
         consumer.commit(offsets=[TopicPartition("logged-object", 0, 42)], asynchronous=False)
+    with cluster.session(coordinator_of(cluster, "logged-queue")) as session:
+        share_groups.wait_for_partitions(session, share_groups.heartbeat("logged-queue", "restored-object"), count=2)
+    cluster.admin("config", "alter", "--group", "streams", "streams.num.standby.replicas=1")
+    with cluster.session(coordinator_of(cluster, "streams")) as session:
+        changelogs = [{"name": "changelog", "topic_configs": [{"key": "retention.ms", "value": "-1"}]}]
+        join = streams_groups.join_request("streams", "logged-object", state_changelog_topics=changelogs)
+        details = {"user_endpoint": {"host": "a", "port": 80}, "client_tags": [{"key": "zone", "value": "1"}]}
+        member = streams_groups.joined(session, join | details | {"instance_id": "static"})
+        commit = {"group_id": "streams", "member_id": "a", "generation_id_or_member_epoch": member["member_epoch"]}
+        commit["topics"] = [{"name": "logged-object", "partitions": [{"committed_offset": 42}]}]
+        session.prepare("OffsetCommit", 9, commit, until=has_no_errors)
 
 
 def record(cluster):

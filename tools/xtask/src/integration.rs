@@ -43,6 +43,7 @@ const SMOKE_FILES: &[&str] = &[
     "test_recorded_clusters.py",
     "test_sasl.py",
     "test_server_startup.py",
+    "test_share_groups.py",
     "test_single_node.py",
     "test_tiered_storage.py",
     "test_tls.py",

@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn version_3_has_all_finalized_levels_but_no_supported_range_that_starts_at_zero() {
         let old = response("client", 3);
-        assert_eq!(old.supported_features.len(), 6);
+        assert_eq!(old.supported_features.len(), 8);
         // Clients that send version 3 fail on such a range (KAFKA-17011).
         assert!(old.supported_features.iter().all(|feature| feature.min_version > 0));
         assert!(old.finalized_features_epoch >= 0);

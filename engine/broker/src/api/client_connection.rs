@@ -8,6 +8,7 @@ use sakia_network::connection::DetachedConnection;
 use sakia_replica::fetch_session::{
     ConsumerSession, DetachedConsumerSession, DetachedReplicaSession, ReplicaSessionSlot,
 };
+use sakia_replica::share_fetch::ShareConnection;
 use sakia_wal::relay::{LeaderSession, RelayConnection};
 
 use super::ApiContext;
@@ -27,6 +28,7 @@ pub struct ClientConnection {
     pub(super) zone: ConnectionZone,
     pub(super) relay: Rc<RelayConnection>,
     pub(super) leader_session: LeaderSession,
+    pub(super) share: ShareConnection,
 }
 
 /// A connection that another shard passes on, with the part of its state that its next requests cannot rebuild.
@@ -35,6 +37,7 @@ pub struct MovedConnection {
     replica_session: Option<DetachedReplicaSession>,
     consumer_session: Option<DetachedConsumerSession>,
     limit_detector: LimitDetector,
+    share: ShareConnection,
 }
 
 impl ClientConnection {
@@ -52,6 +55,7 @@ impl ClientConnection {
                 .borrow_mut()
                 .detach(self.fetch_session_id.get(), connection.principal()),
             limit_detector: self.meter.take_detector(),
+            share: self.share.take(),
             connection,
         }
     }
@@ -61,7 +65,7 @@ impl MovedConnection {
     /// Adds the connection's fetch sessions to this shard, and returns its state there.
     pub(crate) fn attach(self, context: &ApiContext) -> (DetachedConnection, Rc<ClientConnection>) {
         let meter = Rc::new(ConnectionMeter::with_detector(self.limit_detector));
-        let state = ClientConnection { meter, ..ClientConnection::default() };
+        let state = ClientConnection { meter, share: self.share, ..ClientConnection::default() };
         if let Some(session) = self.replica_session {
             context.replica_sessions.borrow_mut().attach(&state.replica_session, session);
         }

@@ -13,10 +13,12 @@ use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_network::response_memory::ResponseMemory;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_replica::coordinators::group::GroupRuntime;
+use sakia_replica::coordinators::share::{ShareRuntime, ShareStateClient};
 use sakia_replica::coordinators::transaction::{TransactionClient, TransactionRuntime};
 use sakia_replica::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
 use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::replica_manager::ReplicaManager;
+use sakia_replica::share_fetch::ShareFetchManager;
 use sakia_security::quota::QuotaManager;
 use sakia_tiered::TieredStorage;
 use sakia_wal::relay::Relay;
@@ -29,12 +31,21 @@ use super::produce_validation::ValidationResources;
 use crate::quota::ConnectionThrottle;
 use sakia_config::BrokerConfig;
 
+/// The parts of a shard that serve share groups.
+#[derive(Clone)]
+pub struct ShareServices {
+    pub coordinators: Rc<ShareRuntime>,
+    pub state: Rc<ShareStateClient>,
+    pub leaders: Rc<ShareFetchManager>,
+}
+
 /// The services and state available to a request handler. There is one context per shard.
 pub struct ApiContext {
     pub(super) config: Arc<BrokerConfig>,
     pub(super) access_control: AccessControl,
     pub(super) replicas: Rc<ReplicaManager>,
     pub(super) groups: Rc<GroupRuntime>,
+    pub(super) shares: ShareServices,
     pub(super) transactions: Rc<TransactionRuntime>,
     pub(super) txn_client: TransactionClient,
     /// Matches the patterns of ListTransactions, so that the blocking calls of other APIs never queue behind them.
@@ -64,17 +75,21 @@ pub struct ApiContext {
 }
 
 impl ApiContext {
+    /// Returns a shard's share of the memory for responses to consumers.
+    pub fn new_response_memory(replicas: &ReplicaManager, metrics: &ApiMetrics) -> Rc<ResponseMemory> {
+        let bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
+        ResponseMemory::new(bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN), metrics.response_bytes.clone())
+    }
+
     pub fn new(
         replicas: Rc<ReplicaManager>,
-        groups: Rc<GroupRuntime>,
-        transactions: Rc<TransactionRuntime>,
+        (groups, shares, transactions): (Rc<GroupRuntime>, ShareServices, Rc<TransactionRuntime>),
         metrics: Arc<ApiMetrics>,
+        response_memory: Rc<ResponseMemory>,
         quotas: Arc<QuotaManager>,
         tiered: Option<&TieredStorage>,
         relay: Rc<Relay>,
     ) -> Self {
-        let response_bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
-        let response_bytes = response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN);
         let session_bytes = replicas.config.memory.client_state_bytes / 4;
         let slots = replicas.config.fetch_session_cache_slots;
         let fetch_sessions = FetchSessionCache::new(
@@ -94,10 +109,11 @@ impl ApiContext {
             pattern_matching: Offload::default(),
             zones: ZoneResolver::new(replicas.clone()),
             meter: ClientMeter::new(&replicas, &metrics),
-            response_memory: ResponseMemory::new(response_bytes, metrics.response_bytes.clone()),
+            response_memory,
             replicas,
             relay,
             groups,
+            shares,
             transactions,
             metrics,
             fetch_sessions: RefCell::new(fetch_sessions),

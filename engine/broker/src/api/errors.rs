@@ -152,6 +152,49 @@ errors! {
     }
     remove_raft_voter { RemoveRaftVoterResponse: error_code; }
     relay { RelayResponse: error_code; }
+    initialize_share_group_state {
+        InitializeShareGroupStateResponse: results;
+        TopicResult: partitions;
+        PartitionResult: error_code;
+    }
+    read_share_group_state { ReadShareGroupStateResponse: results; TopicResult: partitions; PartitionResult: error_code; }
+    write_share_group_state { WriteShareGroupStateResponse: results; TopicResult: partitions; PartitionResult: error_code; }
+    delete_share_group_state {
+        DeleteShareGroupStateResponse: results;
+        TopicResult: partitions;
+        PartitionResult: error_code;
+    }
+    read_share_group_state_summary {
+        ReadShareGroupStateSummaryResponse: results;
+        TopicResult: partitions;
+        PartitionResult: error_code;
+    }
+    alter_share_group_offsets {
+        AlterShareGroupOffsetsResponse: error_code responses;
+        TopicResult: partitions;
+        PartitionResult: error_code;
+    }
+    delete_share_group_offsets { DeleteShareGroupOffsetsResponse: error_code responses; TopicResult: error_code; }
+    describe_share_group_offsets {
+        DescribeShareGroupOffsetsResponse: groups;
+        DescribedGroup: error_code topics;
+        DescribedTopic: partitions;
+        DescribedPartition: error_code;
+    }
+    share_acknowledge {
+        ShareAcknowledgeResponse: error_code responses;
+        ShareAcknowledgeTopicResponse: partitions;
+        PartitionData: error_code;
+    }
+    share_fetch {
+        ShareFetchResponse: error_code responses;
+        ShareFetchableTopicResponse: partitions;
+        PartitionData: error_code;
+    }
+    share_group_describe { ShareGroupDescribeResponse: groups; DescribedGroup: error_code; }
+    share_group_heartbeat { ShareGroupHeartbeatResponse: error_code; }
+    streams_group_describe { StreamsGroupDescribeResponse: groups; DescribedGroup: error_code; }
+    streams_group_heartbeat { StreamsGroupHeartbeatResponse: error_code; }
     sync_group { SyncGroupResponse: error_code; }
     txn_offset_commit {
         TxnOffsetCommitResponse: topics;

@@ -37,7 +37,7 @@ use super::{ApiContext, relay, replica_fetch};
 use crate::quota::FetchThrottle;
 
 /// The upper bound on a consumer's `max_wait_ms`.
-const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
+pub(super) const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The minimum share of the response memory per shard.
 pub(super) const CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN: usize = 1 << 20;

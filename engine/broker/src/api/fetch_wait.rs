@@ -232,7 +232,7 @@ fn withhold_records(result: &mut ConsumerReadResult) {
 
 /// Acquires memory for a response, or returns an empty permit at the deadline. One batch is read even with an empty
 /// permit.
-async fn acquire_response_memory(
+pub(super) async fn acquire_response_memory(
     context: &ApiContext,
     request: &Request,
     requested_bytes: usize,

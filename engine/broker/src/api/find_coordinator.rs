@@ -1,6 +1,8 @@
 //! Handles FindCoordinator. A coordinator is the leader of the key's partition of an internal topic.
 
-use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC};
+use sakia_config::internal_topics::{OFFSETS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC};
+use sakia_coordinator::share::SharePartitionKey;
+use sakia_metadata::Image;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
@@ -14,21 +16,28 @@ use super::repeats::respond_to_each;
 /// Kafka's coordinator key types are 0 for a group, 1 for a transaction and 2 for a share group.
 pub(super) const KEY_GROUP: i8 = 0;
 pub(super) const KEY_TRANSACTION: i8 = 1;
+pub(super) const KEY_SHARE: i8 = 2;
+
+/// The first version that has [`KEY_SHARE`].
+const SHARE_VERSION: i16 = 6;
 
 /// The first version that can look up several keys.
 pub(super) const BATCHED_VERSION: i16 = 4;
 
 /// As in Kafka, an error message starts with the default text for its code.
 const INVALID_KEY_TYPE: &str = "This most likely occurs because of a request being malformed by the client library or \
-     the message was sent to an incompatible broker. See the broker logs for more details. Only group and transaction \
-     coordinators are supported.";
+     the message was sent to an incompatible broker. See the broker logs for more details. The key or its type is \
+     not supported.";
 
 pub(super) async fn handle(
     context: &ApiContext,
     request: &Request,
     body: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
-    let topic = CoordinatorTopic::of(body.key_type);
+    let topic = CoordinatorTopic::of(body.key_type).filter(|topic| {
+        let has_shares = || context.replicas.with_image(Image::has_share_and_streams_groups);
+        topic.name != SHARE_STATE_TOPIC || (request.api_version >= SHARE_VERSION && has_shares())
+    });
     let is_batched = request.api_version >= BATCHED_VERSION;
     if let Some(topic) = topic
         && !(is_batched && body.coordinator_keys.is_empty())
@@ -68,6 +77,7 @@ impl CoordinatorTopic {
         let (name, replication_factor_key) = match key_type {
             KEY_GROUP => (OFFSETS_TOPIC, "offsets.topic.replication.factor"),
             KEY_TRANSACTION => (TRANSACTION_STATE_TOPIC, "transaction.state.log.replication.factor"),
+            KEY_SHARE => (SHARE_STATE_TOPIC, "share.coordinator.state.topic.replication.factor"),
             _ => return None,
         };
         Some(Self { name, replication_factor_key })
@@ -75,6 +85,7 @@ impl CoordinatorTopic {
 }
 
 fn find_coordinator(context: &ApiContext, key: String, topic: Option<CoordinatorTopic>, listener: &str) -> Coordinator {
+    let topic = topic.filter(|topic| topic.name != SHARE_STATE_TOPIC || SharePartitionKey::parse(&key).is_some());
     let Some(CoordinatorTopic { name: topic, replication_factor_key }) = topic else {
         return error_entry(key, ErrorCode::InvalidRequest, INVALID_KEY_TYPE);
     };

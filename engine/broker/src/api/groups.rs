@@ -4,10 +4,13 @@
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::group::limits::GROUP_ID_BYTES_MAX;
-use sakia_coordinator::group::metadata::ClientPrincipal;
+use sakia_coordinator::group::metadata::{ClientPrincipal, GroupType};
+use sakia_coordinator::group::modern::Rejection;
 use sakia_coordinator::group::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
 use sakia_io::{maybe_yield, oneshot, random_bytes};
+use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
+use sakia_metadata::feature::SHARE_AND_STREAMS_LEVEL;
 use sakia_network::connection::Request;
 use sakia_network::handler_memory::INLINE_ELEMENTS_MAX;
 use sakia_protocol::api::error::ErrorCode;
@@ -89,6 +92,51 @@ pub(super) async fn call_coordinator(context: &ApiContext, request: &Request, bo
     }
 }
 
+/// Like [`call_coordinator`], for a request that only one type of modern group takes, which must be enabled.
+pub(super) async fn call_modern_group(
+    context: &ApiContext,
+    request: &Request,
+    body: GroupRequestBody,
+) -> GroupResponse {
+    let group_type = body.group_type().expect("the request is for one type of group");
+    let is_configured = match group_type {
+        GroupType::Consumer => context.config.groups.consumer_protocol_enabled,
+        GroupType::Share => true,
+        GroupType::Streams => context.config.groups.streams_protocol_enabled,
+    };
+    if !is_configured {
+        // On this error, admin clients fall back to DescribeGroups.
+        return reject(request, body, ErrorCode::UnsupportedVersion).await;
+    }
+    let enabled = check_enabled(context, group_type);
+    let version = request.api_version;
+    let is_large = is_large(request, &body);
+    let validate = move || match enabled.and_then(|()| body.validate(version)) {
+        Ok(()) => Ok(body),
+        Err(rejection) => Err(Box::new(body.rejection_response(rejection))),
+    };
+    match request.run_blocking_if(is_large, validate).await {
+        Ok(body) => call_coordinator(context, request, body).await,
+        Err(response) => *response,
+    }
+}
+
+/// Checks that the format level of the cluster has a type of group.
+pub(super) fn check_enabled(context: &ApiContext, group_type: GroupType) -> Result<(), Rejection> {
+    if group_type == GroupType::Consumer || context.replicas.with_image(Image::has_share_and_streams_groups) {
+        return Ok(());
+    }
+    let command = format!("sakia cluster features --finalize {SHARE_AND_STREAMS_LEVEL}");
+    let reason = format!("The cluster serves {} groups after `{command}`.", group_type.name());
+    Err(Rejection::new(ErrorCode::UnsupportedVersion, reason))
+}
+
+/// Returns the identity to which the ACLs apply, or `None` if there is no authorizer.
+pub(super) fn client_principal(context: &ApiContext, request: &Request) -> Option<ClientPrincipal> {
+    let principal = || ClientPrincipal { name: request.principal.to_string(), address: request.peer.ip() };
+    context.access_control.is_enabled().then(principal)
+}
+
 async fn reject(request: &Request, body: GroupRequestBody, error: ErrorCode) -> GroupResponse {
     request.run_blocking_if(is_large(request, &body), move || body.error_response(error)).await
 }
@@ -101,6 +149,9 @@ fn is_large(request: &Request, body: &GroupRequestBody) -> bool {
         }
         GroupRequestBody::Describe { .. }
         | GroupRequestBody::ConsumerDescribe { .. }
+        | GroupRequestBody::ShareDescribe { .. }
+        | GroupRequestBody::ShareTopics { .. }
+        | GroupRequestBody::StreamsDescribe { .. }
         | GroupRequestBody::Delete { .. }
         | GroupRequestBody::List { .. } => false,
         _ => request.is_large(),
@@ -177,10 +228,7 @@ pub(super) async fn send_to_coordinator(
     let group_request = GroupRequest {
         client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),
         client_host: format!("/{}", request.peer.ip()),
-        principal: context
-            .access_control
-            .is_enabled()
-            .then(|| ClientPrincipal { name: request.principal.to_string(), address: request.peer.ip() }),
+        principal: client_principal(context, request),
         member_uuid: Uuid::from_bytes(random_bytes()),
         response_bytes_max,
         body,

@@ -23,7 +23,6 @@ use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
 use sakia_metadata::relay::{has_listener, relay_in_zone};
 use sakia_network::connection::Request;
-use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicId};
 use sakia_protocol::messages::metadata::{
@@ -167,8 +166,7 @@ async fn create_missing(context: &ApiContext, request: &Request, names: &[String
         return BTreeMap::new();
     }
 
-    let client_id = request.client_id.as_deref().map(str::to_owned);
-    let requester = Some(TopicRequester { client: ForwardedClient::of(request), client_id });
+    let requester = Some(TopicRequester::of(request));
     let message = |reply| ControlMessage::AutoCreateTopics { names: missing, requester, reply };
     let results = context.replicas.control.request(message).await;
     results.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()

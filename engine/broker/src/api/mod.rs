@@ -48,6 +48,8 @@ pub(crate) mod redacted_metrics;
 mod relay;
 mod repeats;
 mod replica_fetch;
+mod share;
+mod streams_groups;
 mod transactions;
 mod txn_offset_commit;
 mod txn_verification;
@@ -87,7 +89,7 @@ use errors::ErrorCodes;
 use relay::serve_at_leaders;
 
 pub use client_connection::{ClientConnection, MovedConnection};
-pub use context::ApiContext;
+pub use context::{ApiContext, ShareServices};
 
 /// The APIs of the client listener with their minimum and maximum versions. Source: kafka-apis (docs/SOURCES.md).
 ///
@@ -149,8 +151,22 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::ConsumerGroupDescribe, 0, 1),
     (ApiKey::ListConfigResources, 0, 1),
     (ApiKey::DescribeTopicPartitions, 0, 0),
+    (ApiKey::ShareGroupHeartbeat, 1, 1),
+    (ApiKey::ShareGroupDescribe, 1, 1),
+    (ApiKey::ShareFetch, 1, 2),
+    (ApiKey::ShareAcknowledge, 1, 2),
     (ApiKey::AddRaftVoter, 0, 1),
     (ApiKey::RemoveRaftVoter, 0, 0),
+    (ApiKey::InitializeShareGroupState, 0, 0),
+    (ApiKey::ReadShareGroupState, 0, 0),
+    (ApiKey::WriteShareGroupState, 0, 1),
+    (ApiKey::DeleteShareGroupState, 0, 0),
+    (ApiKey::ReadShareGroupStateSummary, 0, 1),
+    (ApiKey::StreamsGroupHeartbeat, 0, 1),
+    (ApiKey::StreamsGroupDescribe, 0, 1),
+    (ApiKey::DescribeShareGroupOffsets, 0, 1),
+    (ApiKey::AlterShareGroupOffsets, 0, 0),
+    (ApiKey::DeleteShareGroupOffsets, 0, 0),
 ];
 
 /// Sakia's own APIs on the client listener. ApiVersions omits them, because only Sakia's brokers and tools know them.
@@ -363,6 +379,24 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::DescribeTopicPartitions => serve(context, request, describe_topic_partitions::handle),
         ApiKey::ConsumerGroupHeartbeat => serve(context, request, consumer_groups::heartbeat),
         ApiKey::ConsumerGroupDescribe => serve(context, request, consumer_groups::describe),
+        ApiKey::StreamsGroupHeartbeat => serve(context, request, streams_groups::heartbeat),
+        ApiKey::StreamsGroupDescribe => serve(context, request, streams_groups::describe),
+        ApiKey::ShareFetch => share::fetch::start(context, request, state),
+        ApiKey::ShareAcknowledge => {
+            serve(context, request, async move |context: &ApiContext, request: &Request, body| {
+                share::fetch::acknowledge(context, request, body, &state).await
+            })
+        }
+        ApiKey::ShareGroupHeartbeat => {
+            serve(context, request, async move |context: &ApiContext, request: &Request, body| {
+                share::groups::heartbeat(context, request, body, &state.zone).await
+            })
+        }
+        ApiKey::ShareGroupDescribe => serve(context, request, share::groups::describe),
+        ApiKey::DescribeShareGroupOffsets => serve(context, request, share::groups::describe_offsets),
+        ApiKey::AlterShareGroupOffsets => serve(context, request, share::groups::alter_offsets),
+        ApiKey::DeleteShareGroupOffsets => serve(context, request, share::groups::delete_offsets),
+        key if share::state::APIS.contains(&key) => Box::pin(share::state::start(context, request)).await,
         ApiKey::DescribePlacement => serve(context, request, placement::describe),
         ApiKey::MovePartition => serve(context, request, placement::move_partition),
         ApiKey::MirrorAppend => serve(context, request, mirror::append),

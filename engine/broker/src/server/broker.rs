@@ -22,6 +22,7 @@ use sakia_replica::placement::ShardId;
 use sakia_replica::shard::ReplicationQuotas;
 use sakia_replica::shard::bucket_state::BucketState;
 use sakia_replica::shard::fetcher_updates::FollowedLeaders;
+use sakia_replica::share_fetch::ShareSessionCount;
 use sakia_security::quota::QuotaManager;
 use sakia_tiered::{TieredStorageResources, TieredStoreFactory};
 use sakia_wal::backup::BackupStoreFactory;
@@ -127,6 +128,7 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
     let connection_quotas =
         ConnectionQuotas::new(Arc::new(quotas)).with_gauge(registry.limits().gauge("max.connections"));
     let request_memory = RequestMemory::new(config.memory.request_bytes);
+    let share_sessions = ShareSessionCount::default();
     let coordinator_memory =
         StateBudget::new(config.memory.coordinator_bytes, registry.limits().gauge("memory.coordinator.bytes"));
     let handler_memory =
@@ -160,6 +162,7 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
         request_memory: request_memory.for_shard(),
         handler_memory: handler_memory.clone(),
         coordinator_memory: coordinator_memory.clone(),
+        share_sessions: share_sessions.clone(),
         producer_budget: producer_budget.clone(),
         tier: tier.clone(),
         backup: backup.clone(),

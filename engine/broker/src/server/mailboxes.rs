@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use sakia_coordinator::group::GroupCoordinator;
+use sakia_coordinator::share::ShareCoordinator;
 use sakia_coordinator::transaction::TransactionCoordinator;
 use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
 use sakia_replica::cluster::messages::{ClusterUpdate, ControlMessage};
@@ -13,6 +14,7 @@ use sakia_replica::coordinators::CoordinatorRequest;
 use sakia_replica::replica_manager::ShutdownProgress;
 use sakia_replica::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use sakia_replica::shard::fetcher_updates::FetcherUpdate;
+use sakia_replica::share_fetch::ShareMessage;
 use sakia_wal::backup::{BackupRequest, ChangedOffsetsRequest};
 use sakia_wal::messages::{CombinerMessage, RemoteWalMessage};
 
@@ -35,6 +37,8 @@ pub(super) enum ShardMessage {
     Fetcher(FetcherUpdate),
     Connection(Box<MovedConnection>),
     Group(CoordinatorRequest<GroupCoordinator>),
+    ShareState(CoordinatorRequest<ShareCoordinator>),
+    ShareFetch(Box<ShareMessage>),
     Transaction(CoordinatorRequest<TransactionCoordinator>),
     /// Only shard 0 receives these requests.
     Backup(BackupRequest),
@@ -58,6 +62,8 @@ impl ShardMessage {
             Self::Fetcher(_) => "the replica fetchers",
             Self::Connection(_) => "the acceptor",
             Self::Group(_) => "the group coordinator",
+            Self::ShareState(_) => "the share coordinator",
+            Self::ShareFetch(_) => "a share group",
             Self::Transaction(_) => "the transaction coordinator",
             Self::Backup(_) | Self::ChangedOffsets(_) => "the backup writer",
             Self::Stop { .. } | Self::Halt => "the shard",

@@ -9,6 +9,7 @@ use sakia_replica::coordinators::lag::GroupLagMetrics;
 use sakia_replica::coordinators::metrics::CoordinatorMetrics;
 use sakia_replica::metrics::replication_control_bytes_out;
 use sakia_replica::shard::metrics::ReplicaMetrics;
+use sakia_replica::share_fetch::ShareMetrics;
 use sakia_tiered::TieredStorageMetrics;
 use sakia_wal::backup::BackupMetrics;
 use sakia_wal::metrics::RemoteWalMetrics;
@@ -31,6 +32,7 @@ declare_metrics! {
         pub replicas: Arc<ReplicaMetrics> => |registry| Arc::new(ReplicaMetrics::new(registry)),
         pub(super) server: ServerMetrics,
         pub(super) shards: ShardMetrics,
+        pub(super) share_groups: ShareMetrics,
         pub(super) stores: StoreHealthMetrics,
         pub(super) tiered_storage: Arc<TieredStorageMetrics> =>
             |registry| Arc::new(TieredStorageMetrics::new(registry)),

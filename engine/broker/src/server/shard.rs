@@ -20,9 +20,11 @@ use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::handler_memory::{HandlerMemory, HandlerResources};
 use sakia_network::peer::PeerConnector;
 use sakia_network::request_memory::RequestMemory;
+use sakia_network::response_memory::ResponseMemory;
 use sakia_remote::cost::PricedStore;
 use sakia_replica::coordinators::group::{GroupHost, GroupRuntime};
 use sakia_replica::coordinators::lag::GroupLagMonitor;
+use sakia_replica::coordinators::share::{ShareHost, ShareRuntime, ShareStateClient};
 use sakia_replica::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use sakia_replica::metrics::cost::ReplicationCosts;
 use sakia_replica::metrics::{millionths, to_gauge_value};
@@ -35,10 +37,11 @@ use sakia_replica::shard::bucket_state::BucketState;
 use sakia_replica::shard::fetcher_updates::{FetcherMailboxes, FollowedLeaders};
 use sakia_replica::shard::log_dir::LogDirs;
 use sakia_replica::shard::upload_queue::UploadQueue;
+use sakia_replica::share_fetch::{ShareFetchManager, ShareSessionCount};
 use sakia_tiered::{TieredStorage, TieredStorageResources};
 use sakia_wal::backup::{
     BackupStoreFactory, BackupStores, LogBackupCollector, LogBackupWriter, MetadataBackupClient, MetadataBackupWriter,
-    OffsetsBackupWriter, OffsetsTracker,
+    OffsetsBackupWriter, OffsetsTrackers,
 };
 use sakia_wal::messages::CombinerMessage;
 use sakia_wal::relay::Relay;
@@ -48,7 +51,7 @@ use tracing::error;
 
 use super::ShutdownProgress;
 use super::mailboxes::{Mailboxes, ShardMessage};
-use crate::api::{ApiContext, BrokerApi};
+use crate::api::{ApiContext, BrokerApi, ShareServices};
 use crate::server::metrics::{BrokerMetrics, ReportedState};
 use crate::server::shard_metrics::{ShardState, TimeSample};
 
@@ -91,6 +94,7 @@ pub(super) struct ShardStart {
     pub handler_memory: HandlerMemory,
     /// The memory budget for the groups and transactional IDs of all shards.
     pub coordinator_memory: StateBudget,
+    pub share_sessions: ShareSessionCount,
     /// The memory budget for the producer state of all shards.
     pub producer_budget: Arc<ProducerBudget>,
     /// `None` if tiered storage is disabled.
@@ -108,11 +112,12 @@ struct Shard {
     tiered: Option<Rc<TieredStorage>>,
     fetchers: Rc<ReplicaFetcherManager>,
     groups: Rc<GroupRuntime>,
+    shares: ShareServices,
     transactions: Rc<TransactionRuntime>,
     /// Only shard 0 backs up the metadata.
     metadata_backups: Option<Rc<MetadataBackupWriter>>,
     /// `None` if backups are disabled.
-    offsets_tracker: Option<Rc<OffsetsTracker>>,
+    offsets_trackers: Option<OffsetsTrackers>,
     _restored_leaders: Rc<RestoredLeaders>,
     api: Rc<ApiContext>,
     acceptor: Rc<Acceptor<BrokerApi>>,
@@ -162,8 +167,15 @@ impl Shard {
             start.connection_placement.clone(),
         ));
         replicas.add_listener(&fetchers);
+        let response_memory = ApiContext::new_response_memory(&replicas, &start.metrics.api);
+        let shares = share_services(start, &replicas, response_memory.clone());
         let groups = Rc::new(GroupRuntime::new(
-            GroupHost::new(&replicas, start.coordinator_memory.clone(), &start.metrics.coordinators),
+            GroupHost::new(
+                &replicas,
+                shares.state.clone(),
+                start.coordinator_memory.clone(),
+                &start.metrics.coordinators,
+            ),
             replicas.clone(),
             mailboxes.to_shards(ShardMessage::Group),
         ));
@@ -175,12 +187,12 @@ impl Shard {
         ));
         replicas.add_listener(&transactions);
         let backup_metrics = &start.metrics.backups;
-        let offsets_tracker = backups
-            .as_ref()
-            .map(|(_, interval)| OffsetsTracker::start(replicas.clone(), groups.clone(), *interval, backup_metrics));
+        let offsets_trackers = backups.as_ref().map(|(_, interval)| {
+            OffsetsTrackers::start(&replicas, groups.clone(), shares.coordinators.clone(), *interval, backup_metrics)
+        });
         let metadata_backups = backups.filter(|_| start.id.index() == 0).map(|(stores, interval)| {
             let trackers = mailboxes.to_shards(ShardMessage::ChangedOffsets);
-            OffsetsBackupWriter::start(replicas.clone(), stores.clone(), trackers, interval, backup_metrics);
+            OffsetsBackupWriter::start(&replicas, &stores, &trackers, interval, backup_metrics);
             MetadataBackupWriter::start(replicas.clone(), stores, interval, backup_metrics)
         });
         let log_stores = start.log_backup.as_ref().map(BackupStores::new);
@@ -195,9 +207,9 @@ impl Shard {
         replicas.add_listener(&relay);
         let api = Rc::new(ApiContext::new(
             replicas.clone(),
-            groups.clone(),
-            transactions.clone(),
+            (groups.clone(), shares.clone(), transactions.clone()),
             start.metrics.api.clone(),
+            response_memory,
             start.connection_quotas.manager().clone(),
             tiered.as_deref(),
             relay,
@@ -217,9 +229,10 @@ impl Shard {
             tiered,
             fetchers,
             groups,
+            shares,
             transactions,
             metadata_backups,
-            offsets_tracker,
+            offsets_trackers,
             _restored_leaders: restored_leaders,
             api,
             acceptor,
@@ -241,6 +254,7 @@ impl Shard {
         spawn(TaskPriority::Foreground, self.groups.clone().run_timer_loop()).detach();
         spawn(TaskPriority::Foreground, self.transactions.clone().run_timer_loop()).detach();
         spawn(TaskPriority::Background, self.groups.clone().run_offset_expiration_loop()).detach();
+        spawn(TaskPriority::Background, self.shares.coordinators.clone().run_cleanup_loop()).detach();
         spawn(TaskPriority::Background, self.transactions.clone().run_eviction_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
         let lag_monitor = GroupLagMonitor::new(self.groups.clone(), self.metrics.group_lag.clone());
@@ -260,6 +274,7 @@ impl Shard {
         loop {
             self.replicas.publish_metrics().await;
             self.api.publish_metrics().await;
+            self.shares.leaders.publish_metrics().await;
             self.groups.publish_metrics(&self.metrics.coordinators, &label);
             self.transactions.publish_metrics(&self.metrics.coordinators, &label);
             metrics.mailbox_size.with(&[&label]).set(to_gauge_value(self.mailbox.len()));
@@ -361,13 +376,16 @@ impl Shard {
                 self.acceptor.attach(connection, state);
             }
             ShardMessage::Group(request) => self.groups.handle(request),
+            ShardMessage::ShareState(request) => self.shares.coordinators.handle(request),
+            ShardMessage::ShareFetch(message) => self.shares.leaders.handle(*message),
             ShardMessage::Transaction(request) => self.transactions.handle(request),
             ShardMessage::Backup(request) => {
                 let backups = self.metadata_backups.as_ref().expect("only a broker that writes backups requests them");
                 backups.handle(request);
             }
             ShardMessage::ChangedOffsets(request) => {
-                self.offsets_tracker.as_ref().expect("only a broker that writes backups collects them").handle(request);
+                let trackers = self.offsets_trackers.as_ref().expect("only a broker that writes backups collects them");
+                trackers.handle(request);
             }
             ShardMessage::Stop { progress, reply } => return Some(StopMode::Clean(progress, reply)),
             ShardMessage::Halt => return Some(StopMode::Immediate),
@@ -409,6 +427,27 @@ pub(super) async fn run(start: ShardStart) {
         let log_dirs = 0..start.log_dirs.all().len();
         let _ = reply.send(log_dirs.map(|log_dir| shard.replicas.checkpoint_state(log_dir)).collect());
     }
+}
+
+fn share_services(
+    start: &ShardStart,
+    replicas: &Rc<ReplicaManager>,
+    response_memory: Rc<ResponseMemory>,
+) -> ShareServices {
+    let host = ShareHost::new(replicas.clone(), start.coordinator_memory.clone());
+    let coordinators =
+        Rc::new(ShareRuntime::new(host, replicas.clone(), start.mailboxes.to_shards(ShardMessage::ShareState)));
+    replicas.add_listener(&coordinators);
+    let state = Rc::new(ShareStateClient::new(coordinators.clone(), &start.metrics.group_lag));
+    let leaders = Rc::new(ShareFetchManager::new(
+        replicas.clone(),
+        state.clone(),
+        start.mailboxes.to_shards(ShardMessage::ShareFetch),
+        start.share_sessions.clone(),
+        (start.coordinator_memory.clone(), response_memory),
+        start.metrics.share_groups.clone(),
+    ));
+    ShareServices { coordinators, state, leaders }
 }
 
 fn acceptor_config(start: &ShardStart, replicas: Rc<ReplicaManager>) -> AcceptorConfig {

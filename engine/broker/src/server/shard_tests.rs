@@ -189,6 +189,7 @@ impl Harness {
                 ))),
                 request_memory: RequestMemory::new(128 << 20),
                 coordinator_memory: Default::default(),
+                share_sessions: Default::default(),
                 producer_budget: sakia_log::ProducerBudget::unlimited(),
                 handler_memory: HandlerMemory::new(64 << 20, 1_000_000, registry.limits()),
                 tier: None,
@@ -1275,7 +1276,7 @@ fn describe_configs_selects_keys_and_rejects_resources_as_kafka_does() {
             results.iter().map(|result| (result.error_code, result.configs.len())).collect::<Vec<_>>()
         };
         let own_id = LOCAL_BROKER.to_string();
-        assert_eq!(describe(&[(32, "g"), (4, "")], &[]).await, [(0, 3), (0, 1)]);
+        assert_eq!(describe(&[(32, "g"), (4, "")], &[]).await, [(0, 21), (0, 1)]);
         assert_eq!(describe(&[(8, &own_id)], &["root", "sakia_log"]).await, [(0, 2)]);
         assert_eq!(describe(&[(4, &own_id)], &["log.retention.hours", "unknown"]).await, [(0, 1)]);
         let rejected = describe(&[(2, "a b"), (2, ""), (2, "absent"), (32, ""), (4, "77")], &[]).await;

@@ -16,10 +16,7 @@ use super::{
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
 use crate::prices::{self, PRICE_LISTS};
-use crate::{
-    PUTS_IN_FLIGHT_MAX, ZoneRanges, broker, consumer_group, cpu, dynamic, listeners, quota, tiered, voters, wal,
-    zone_ranges,
-};
+use crate::{PUTS_IN_FLIGHT_MAX, ZoneRanges, broker, cpu, dynamic, listeners, quota, tiered, voters, wal, zone_ranges};
 
 const UPDATE_PRICES: Effect = Effect::Set(|config, _| prices::update(config));
 
@@ -769,7 +766,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "true",
         Effect::Set(|c, v| c.cleaner.enabled = v.is_true()),
-        "Whether logs are compacted. Without compaction, `__consumer_offsets` and `__transaction_state` grow forever.",
+        "Whether logs are compacted. Without compaction, the topics of the coordinators, such as `__consumer_offsets`, \
+         grow forever.",
     ),
     key(
         "log.cleaner.backoff.ms",
@@ -1093,109 +1091,6 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "10000",
         Effect::Set(|c, v| c.groups.max_group_size = v.usize()),
         "The maximum number of members in a group.",
-    ),
-    key(
-        "group.consumer.session.timeout.ms",
-        ms(1, I32),
-        "45000",
-        Effect::Set(|c, v| c.groups.consumer.session_timeout = v.millis()),
-        "How long the coordinator waits for a heartbeat before it removes a member of a consumer group (KIP-848).",
-    )
-    .on_both(),
-    key(
-        "group.consumer.min.session.timeout.ms",
-        ms(1, I32),
-        "45000",
-        Effect::Set(|c, v| c.groups.consumer.session_timeout_range.min = v.millis()),
-        "The minimum session timeout of a consumer group.",
-    )
-    .on_both(),
-    key(
-        "group.consumer.max.session.timeout.ms",
-        ms(1, I32),
-        "60000",
-        Effect::Set(|c, v| c.groups.consumer.session_timeout_range.max = v.millis()),
-        "The maximum session timeout of a consumer group.",
-    )
-    .on_both(),
-    key(
-        "group.consumer.heartbeat.interval.ms",
-        ms(1, I32),
-        "5000",
-        Effect::Set(|c, v| c.groups.consumer.heartbeat_interval = v.millis()),
-        "How often the members of a consumer group send heartbeats.",
-    )
-    .on_both(),
-    key(
-        "group.consumer.min.heartbeat.interval.ms",
-        ms(1, I32),
-        "5000",
-        Effect::Set(|c, v| c.groups.consumer.heartbeat_interval_range.min = v.millis()),
-        "The minimum heartbeat interval of a consumer group.",
-    )
-    .on_both(),
-    key(
-        "group.consumer.max.heartbeat.interval.ms",
-        ms(1, I32),
-        "15000",
-        Effect::Set(|c, v| c.groups.consumer.heartbeat_interval_range.max = v.millis()),
-        "The maximum heartbeat interval of a consumer group.",
-    )
-    .on_both(),
-    key(
-        "group.consumer.assignment.interval.ms",
-        ms(0, I32),
-        "1000",
-        Effect::Set(|c, v| c.groups.consumer.assignment_interval = v.millis()),
-        "The minimum time between two computations of a consumer group's target assignment.",
-    )
-    .cluster_wide()
-    .on_both(),
-    key(
-        "group.consumer.min.assignment.interval.ms",
-        ms(0, I32),
-        "0",
-        Effect::Set(|c, v| c.groups.consumer.assignment_interval_range.min = v.millis()),
-        "The minimum assignment interval of a consumer group.",
-    )
-    .on_both(),
-    key(
-        "group.consumer.max.assignment.interval.ms",
-        ms(0, I32),
-        "15000",
-        Effect::Set(|c, v| c.groups.consumer.assignment_interval_range.max = v.millis()),
-        "The maximum assignment interval of a consumer group.",
-    )
-    .on_both(),
-    key(
-        "group.consumer.max.size",
-        int(1, I32),
-        "10000",
-        Effect::Set(|c, v| c.groups.consumer.max_size = v.usize()),
-        "The maximum number of members in a consumer group.",
-    ),
-    key(
-        "group.consumer.assignors",
-        ConfigType::List,
-        "uniform,range",
-        Effect::Parse(consumer_group::parse_assignors),
-        "The server-side assignors that members can select: `uniform`, `range` or both. The first one is the default.",
-    ),
-    key(
-        "group.coordinator.rebalance.protocols",
-        ConfigType::ListOf(&["classic", "consumer", "share", "streams"]),
-        "classic,consumer,streams",
-        Effect::Parse(consumer_group::parse_rebalance_protocols),
-        "The enabled group protocols, which must include `classic`. Without `consumer`, the broker rejects consumers \
-         that use the protocol of KIP-848. `share` and `streams` have no effect.",
-    ),
-    key(
-        "group.consumer.migration.policy",
-        ConfigType::String,
-        "bidirectional",
-        Effect::Parse(consumer_group::parse_migration_policy),
-        "Whether a classic group with members may become a consumer group (`upgrade`), the reverse (`downgrade`), \
-         both (`bidirectional`) or neither (`disabled`).",
     ),
     // Connections
     key(

@@ -8,13 +8,9 @@ const ANY_NUMBER: ConfigType = ConfigType::Double { min: f64::MIN, max: f64::MAX
 /// Kafka keeps working. The declarations supply Kafka's types and defaults.
 pub(crate) static INERT_DYNAMIC_KEYS: &[ConfigKey] = &[
     inert("background.threads", int(1, I32), "10"),
-    inert("errors.deadletterqueue.auto.create.topics.enable", ConfigType::Boolean, "false"),
-    inert("errors.deadletterqueue.topic.name.prefix", ConfigType::String, "dlq."),
     inert("group.consumer.assignor.offload.enable", ConfigType::Boolean, "true"),
     inert("group.coordinator.cached.buffer.max.bytes", int(512 << 10, I32), "1048588"),
-    inert("group.share.assignment.interval.ms", int(0, I32), "1000"),
     inert("group.share.assignor.offload.enable", ConfigType::Boolean, "true"),
-    inert("group.streams.assignment.interval.ms", int(0, I32), "1000"),
     inert("group.streams.assignor.offload.enable", ConfigType::Boolean, "true"),
     inert("log.cleaner.io.buffer.load.factor", ANY_NUMBER, "0.9"),
     inert("log.cleaner.io.buffer.size", int(0, I32), "524288"),
@@ -32,20 +28,14 @@ pub(crate) static INERT_DYNAMIC_KEYS: &[ConfigKey] = &[
     inert("share.coordinator.cached.buffer.max.bytes", int(512 << 10, I32), "1048588"),
 ];
 
-/// The group keys that are stored without effect, and described only while they are set. Kafka too accepts `streams.*`
-/// for a Streams application that uses the classic protocol, and then ignores them.
+/// The group keys that are stored without effect. As in Kafka, where they are internal, they are described only while
+/// they are set.
 pub(crate) static INERT_GROUP_KEYS: &[ConfigKey] = &[
     inert("consumer.assignor.offload.enable", ConfigType::Boolean, ""),
+    inert("share.assignor.offload.enable", ConfigType::Boolean, ""),
     inert("streams.acceptable.recovery.lag", int(0, I64), ""),
-    inert("streams.assignment.interval.ms", int(0, I32), ""),
-    inert("streams.assignor.name", ConfigType::String, ""),
     inert("streams.assignor.offload.enable", ConfigType::Boolean, ""),
-    inert("streams.heartbeat.interval.ms", int(1, I32), ""),
-    inert("streams.initial.rebalance.delay.ms", int(0, I32), ""),
-    inert("streams.num.standby.replicas", int(0, I32), ""),
     inert("streams.num.warmup.replicas", int(0, I32), ""),
-    inert("streams.rack.aware.assignment.tags", ConfigType::List, ""),
-    inert("streams.session.timeout.ms", int(1, I32), ""),
     inert("streams.task.offset.interval.ms", int(1, I32), ""),
 ];
 

@@ -12,9 +12,8 @@ use std::collections::BTreeMap;
 
 use sakia_remote::cost::PricedStore;
 
-use crate::consumer_group::Setting;
 use crate::values::{Value, is_set};
-use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, ProcessRole, TopicConfig};
+use crate::{Bounded, BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, GroupConfigs, ProcessRole, TopicConfig};
 pub use group::GROUP_KEYS;
 pub(crate) use inert::{INERT_DYNAMIC_KEYS, INERT_GROUP_KEYS};
 pub use sakia_metadata::cordon::CORDONED_LOG_DIRS;
@@ -23,8 +22,9 @@ pub use topic::TOPIC_KEYS;
 /// The supported keys of `server.properties`, in the order in which they are applied.
 pub static BROKER_KEYS: &[ConfigKey] = &ALL_BROKER_KEYS;
 
-static ALL_BROKER_KEYS: [ConfigKey; broker::GENERAL_KEYS.len() + security::SECURITY_KEYS.len()] =
-    concat(broker::GENERAL_KEYS, security::SECURITY_KEYS);
+static ALL_BROKER_KEYS: [ConfigKey;
+    broker::GENERAL_KEYS.len() + group::BROKER_GROUP_KEYS.len() + security::SECURITY_KEYS.len()] =
+    concat(&[broker::GENERAL_KEYS, group::BROKER_GROUP_KEYS, security::SECURITY_KEYS]);
 
 /// The prefix of `listener.name.<listener>.[<SASL mechanism>.]<key>`, which sets a key for one listener.
 pub(crate) const LISTENER_PREFIX: &str = "listener.name.";
@@ -89,7 +89,7 @@ pub struct ConfigKey {
     pub name: &'static str,
     pub config_type: ConfigType,
     /// The default value of a broker key, or the name of the broker key that supplies the default of a topic or group
-    /// key. It is empty if there is none.
+    /// key. A group key that no broker key supplies has its value here. It is empty if there is none.
     pub default: &'static str,
     /// The name of another broker key, and the value that replaces `default` if that key is set.
     pub(crate) default_if_set: Option<(&'static str, &'static str)>,
@@ -216,8 +216,10 @@ pub(crate) enum Effect {
     TopicDefault,
     /// `set` stores the value in a topic config, and `get` formats it for DescribeConfigs.
     Topic { set: fn(&mut TopicConfig, Value<'_>), get: fn(&TopicConfig) -> String },
-    /// `setting` selects the field of a consumer group's config that the key overrides.
-    Group { setting: fn(&mut ConsumerGroupConfig) -> Setting<'_> },
+    /// The function selects the number in a group's config that the key overrides.
+    GroupNumber(fn(&mut GroupConfigs) -> &mut Bounded),
+    /// The function stores the value in a group's config, or returns what a valid one must be like.
+    Group(fn(&mut GroupConfigs, Value<'_>) -> Result<(), &'static str>),
     /// The controller reads the value from the metadata image.
     Controller,
     /// Nodes read the value from the metadata image. As in Kafka, it has no effect in `server.properties`.
@@ -241,12 +243,14 @@ pub fn find_scoped_key(name: &str) -> Option<&'static ConfigKey> {
     find_key(BROKER_KEYS, name.strip_prefix("http.").filter(|key| key.starts_with("ssl.")).unwrap_or(name))
 }
 
-const fn concat<const N: usize>(first: &[ConfigKey], second: &[ConfigKey]) -> [ConfigKey; N] {
-    let mut all = [first[0]; N];
-    let mut index = 0;
-    while index < N {
-        all[index] = if index < first.len() { first[index] } else { second[index - first.len()] };
-        index += 1;
+const fn concat<const N: usize>(mut tables: &[&[ConfigKey]]) -> [ConfigKey; N] {
+    let mut all = [tables[0][0]; N];
+    let mut rest = all.as_mut_slice();
+    while let [table, later @ ..] = tables {
+        let (part, after) = rest.split_at_mut(table.len());
+        part.copy_from_slice(table);
+        rest = after;
+        tables = later;
     }
     all
 }

@@ -152,8 +152,8 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "errors.deadletterqueue.group.enable",
         ConfigType::Boolean,
         "",
-        Effect::None,
-        "This has no effect, because only share groups have dead-letter queues, and they are not supported yet.",
+        Effect::Topic { set: |c, v| c.is_dead_letter_queue = v.is_true(), get: |c| c.is_dead_letter_queue.to_string() },
+        "Whether share groups may use the topic as their dead-letter queue (KIP-1191).",
     ),
     key(
         "max.message.bytes",

@@ -42,6 +42,8 @@ pub(super) const PROTECTED_KEYS: &[&str] = &[
     "remote.log.metadata.topic.replication.factor",
     "remote.wal.object.allow.",
     "remote.wal.retention.ms",
+    "share.coordinator.state.topic.min.isr",
+    "share.coordinator.state.topic.replication.factor",
     "transaction.state.log.min.isr",
     "transaction.state.log.replication.factor",
     "unclean.leader.election.enable",

@@ -3,8 +3,8 @@
 //! Only `sakia.version` can change, and only upwards. A request for any other feature succeeds if it names the level
 //! that the feature has. As in Kafka, either all updates of a request succeed or none does.
 //!
-//! `kafka-features upgrade --release-version` cannot know `sakia.version`, and names features that Sakia does not have.
-//! Its request finalizes the latest level, and those features are skipped.
+//! `kafka-features upgrade --release-version` cannot know `sakia.version`. Its request finalizes the latest level,
+//! which enables the features that it names.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +27,6 @@ use crate::{Command, Controller, ControllerState, ProposeError};
 const UPGRADE: i8 = 1;
 const SAFE_DOWNGRADE: i8 = 2;
 const UNSAFE_DOWNGRADE: i8 = 3;
-
-/// The features of Kafka 4.4 that Sakia does not implement.
-const MISSING_FEATURES: [&str; 2] = ["share.version", "streams.version"];
 
 /// The delay after a failed attempt to finalize the level of a new cluster.
 const INITIALIZATION_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -143,7 +140,8 @@ fn target_level(
     let is_raised = |name| updates.iter().any(|update| update.feature == name && update.max_version_level > 0);
     let is_upgrade = |update: &FeatureUpdateKey| update.upgrade_type == UPGRADE && !update.allow_downgrade;
     let is_release_upgrade = is_raised(METADATA_FEATURE) && is_raised(KRAFT_FEATURE) && updates.iter().all(is_upgrade);
-    let mut requested = None;
+    let requested = updates.iter().filter(|it| it.feature == FORMAT_FEATURE).map(|it| it.max_version_level).max();
+    let target = requested.unwrap_or(if is_release_upgrade { supported.max } else { current });
     for update in updates {
         let name = update.feature.as_str();
         let level = update.max_version_level;
@@ -152,21 +150,18 @@ fn target_level(
             (0, false) => UPGRADE,
             _ => update.upgrade_type,
         };
-        let checked = if is_release_upgrade && MISSING_FEATURES.contains(&name) {
-            Ok(())
-        } else if !matches!(upgrade_type, UPGRADE | SAFE_DOWNGRADE | UNSAFE_DOWNGRADE) {
+        let checked = if !matches!(upgrade_type, UPGRADE | SAFE_DOWNGRADE | UNSAFE_DOWNGRADE) {
             Err(format!("Upgrade type {upgrade_type} is unknown."))
         } else if level < 0 {
             Err("A level cannot be negative.".to_owned())
         } else if name == FORMAT_FEATURE {
-            requested = requested.max(Some(level));
             check_format_update(current, supported, level, upgrade_type)
         } else {
-            check_fixed_update(name, level)
+            check_fixed_update(name, level, target)
         };
         checked.map_err(|reason| invalid_update(name, level, &reason))?;
     }
-    Ok(requested.unwrap_or(if is_release_upgrade { supported.max } else { current }))
+    Ok(target)
 }
 
 fn check_format_update(current: i16, supported: FeatureRange, level: i16, upgrade_type: i8) -> Result<(), String> {
@@ -181,9 +176,15 @@ fn check_format_update(current: i16, supported: FeatureRange, level: i16, upgrad
     }
 }
 
-fn check_fixed_update(name: &str, level: i16) -> Result<(), String> {
-    match FIXED_FEATURES.into_iter().find(|(known, _)| *known == name) {
-        Some((_, fixed)) if level != fixed => Err(format!("In Sakia this feature is always at level {fixed}.")),
+/// Checks that a feature has `level` once the cluster is at `format_level`.
+fn check_fixed_update(name: &str, level: i16, format_level: i16) -> Result<(), String> {
+    match FIXED_FEATURES.into_iter().find(|feature| feature.name == name) {
+        Some(feature) if feature.format_level > format_level && level != 0 => {
+            Err(format!("In Sakia, finalizing {FORMAT_FEATURE}={} enables this feature.", feature.format_level))
+        }
+        Some(feature) if feature.format_level <= format_level && level != feature.level => {
+            Err(format!("In Sakia this feature is always at level {}.", feature.level))
+        }
         None if level != 0 => Err("Sakia does not implement this feature.".to_owned()),
         _ => Ok(()),
     }
@@ -229,7 +230,7 @@ mod tests {
 
     #[test]
     fn release_upgrade_finalizes_the_latest_level() {
-        let release = |metadata| [(METADATA_FEATURE, metadata), (KRAFT_FEATURE, 1), ("share.version", 1)];
+        let release = |metadata| [(METADATA_FEATURE, metadata), (KRAFT_FEATURE, 1), ("share.version", 2)];
         assert_eq!(target(1, UPGRADE, &release(33)), Some(3));
         assert_eq!(target(2, UPGRADE, &release(33)), Some(3));
         assert_eq!(target(1, UPGRADE, &release(30)), None);
@@ -238,7 +239,10 @@ mod tests {
     #[test]
     fn kafka_features_accept_only_the_level_that_they_have() {
         assert_eq!(target(1, UPGRADE, &[("metadata.version", 33), ("group.version", 1)]), Some(1));
-        assert_eq!(target(2, SAFE_DOWNGRADE, &[("share.version", 0)]), Some(2));
+        assert_eq!(target(1, SAFE_DOWNGRADE, &[("share.version", 0)]), Some(1));
+        assert_eq!(target(2, SAFE_DOWNGRADE, &[("share.version", 0)]), None);
+        assert_eq!(target(1, UPGRADE, &[("streams.version", 1)]), None);
+        assert_eq!(target(1, UPGRADE, &[("streams.version", 1), (FORMAT_FEATURE, 2)]), Some(2));
         assert_eq!(target(1, UPGRADE, &[(KRAFT_FEATURE, 1), (FORMAT_FEATURE, 2)]), Some(2));
         assert_eq!(target(1, UPGRADE, &[(FORMAT_FEATURE, 2), ("share.version", 1)]), None);
         for change in [("transaction.version", 1), ("group.version", 0), ("metadata.version", 30), (KRAFT_FEATURE, 0)] {

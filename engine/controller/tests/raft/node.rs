@@ -466,9 +466,10 @@ fn log_or_snapshot_at_a_newer_format_level_is_refused() {
             drop(newer);
             let ControllerConfig { dir, node_id, .. } = config();
             sakia_controller::check_versions(&dir, node_id, format_levels).await.unwrap();
-            let checked = sakia_controller::check_versions(&dir, node_id, config().format_levels).await;
+            let format_levels = FeatureRange { min: 1, max: 1 };
+            let checked = sakia_controller::check_versions(&dir, node_id, format_levels).await;
             assert!(matches!(checked, Err(sakia_controller::UnsupportedMetadata::Level { level: 2, max: 1 })));
-            Controller::open(config(), Rc::new(NoPeers)).await.err()
+            Controller::open(ControllerConfig { format_levels, ..config() }, Rc::new(NoPeers)).await.err()
         });
         let error = opened.unwrap().expect("the older release must not start").to_string();
         assert!(error.contains("does not support sakia.version=2"), "{error}");

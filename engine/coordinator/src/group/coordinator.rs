@@ -98,6 +98,16 @@ impl GroupCoordinator {
         })
     }
 
+    /// Returns the group ID, topic name and index of each share-partition with state, ordered by group and topic.
+    pub fn share_partitions(&self) -> impl Iterator<Item = (&str, &str, i32)> {
+        let directories = self.groups.iter().filter_map(|(group_id, group)| match &group.membership {
+            Membership::Share(share) => Some((group_id.as_str(), &share.state.directory)),
+            _ => None,
+        });
+        let topics = directories.flat_map(|(id, directory)| directory.0.values().map(move |topic| (id, topic)));
+        topics.flat_map(|(id, topic)| topic.initialized.iter().map(move |index| (id, topic.name.as_str(), *index)))
+    }
+
     /// Returns a number that grows whenever the committed offsets may have changed. It stays the same while idle
     /// consumers commit the same offsets again.
     pub fn offset_changes(&self) -> u64 {

@@ -36,6 +36,9 @@ pub const EMPTY_JOIN_BACKOFF: Duration = Duration::from_secs(1);
 /// quote several. A longer one gets `INVALID_REQUEST`.
 pub const CONSUMER_ID_BYTES_MAX: usize = 4096;
 
+/// The maximum size of a member ID in a share group. As in Kafka, it is that of a UUID.
+pub const SHARE_MEMBER_ID_BYTES_MAX: usize = 36;
+
 /// The maximum size of the subscription of a consumer group's member, which must fit into one record.
 pub const MEMBER_METADATA_BYTES_MAX: usize = 4 << 20;
 

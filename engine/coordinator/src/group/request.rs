@@ -94,12 +94,12 @@ pub enum GroupRequestBody {
         request: OffsetFetchRequestGroup,
         require_stable: bool,
     },
-    /// Joins, stays in or leaves a consumer group. It must have passed [`super::consumer::validate_heartbeat`].
+    /// Joins, stays in or leaves a consumer group. It must have passed [`Self::validate`].
     ConsumerHeartbeat(ConsumerGroupHeartbeatRequest),
     ConsumerDescribe {
         group_id: String,
     },
-    /// Joins, stays in or leaves a share group. It must have passed [`super::share::validate_heartbeat`].
+    /// Joins, stays in or leaves a share group. It must have passed [`Self::validate`].
     ShareHeartbeat(ShareGroupHeartbeatRequest),
     ShareDescribe {
         group_id: String,
@@ -110,7 +110,7 @@ pub enum GroupRequestBody {
     },
     AlterShareOffsets(AlterShareGroupOffsetsRequest),
     DeleteShareOffsets(DeleteShareGroupOffsetsRequest),
-    /// Joins, stays in or leaves a streams group. It must have passed [`super::streams::validate_heartbeat`].
+    /// Joins, stays in or leaves a streams group. It must have passed [`Self::validate`].
     StreamsHeartbeat {
         version: i16,
         request: Box<StreamsGroupHeartbeatRequest>,
@@ -240,7 +240,7 @@ impl GroupRequestBody {
     }
 
     /// Returns the only type of group that the request is for, unless it is for classic groups or for all.
-    pub(super) fn group_type(&self) -> Option<GroupType> {
+    pub fn group_type(&self) -> Option<GroupType> {
         match self {
             Self::ConsumerHeartbeat(_) | Self::ConsumerDescribe { .. } => Some(GroupType::Consumer),
             Self::ShareHeartbeat(_)
@@ -250,6 +250,19 @@ impl GroupRequestBody {
             | Self::DeleteShareOffsets(_) => Some(GroupType::Share),
             Self::StreamsHeartbeat { .. } | Self::StreamsDescribe { .. } => Some(GroupType::Streams),
             _ => None,
+        }
+    }
+
+    /// Checks the fields of a heartbeat for a modern group, which a broker does before it looks for the coordinator.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST`, or an error about the topology of a streams group, with the reason.
+    pub fn validate(&self, version: i16) -> Result<(), Rejection> {
+        match self {
+            Self::ConsumerHeartbeat(request) => super::consumer::validate_heartbeat(request, version),
+            Self::ShareHeartbeat(request) => super::share::validate_heartbeat(request),
+            Self::StreamsHeartbeat { request, .. } => super::streams::validate_heartbeat(request),
+            _ => Ok(()),
         }
     }
 

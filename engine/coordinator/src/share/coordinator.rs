@@ -104,6 +104,11 @@ impl ShareCoordinator {
         self.entries.iter().filter_map(|(key, entry)| Some((key, entry.snapshot.as_ref()?)))
     }
 
+    /// Returns a number that grows whenever a snapshot changes.
+    pub fn last_change(&self) -> u64 {
+        self.last_append
+    }
+
     /// Deletes the state of deleted topics, and repeats the deletions that have failed.
     ///
     /// A partition that does not exist must have been deleted: it existed in the metadata of the coordinator that

@@ -8,6 +8,7 @@ mod coordinator;
 pub mod leader;
 mod records;
 mod state;
+mod state_api;
 
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ mod tests;
 pub use coordinator::{PartitionCheck, ShareCoordinator, StateOperation, StateRequest};
 pub use records::SnapshotRecord;
 pub use state::{DeliveryState, SharePartitionKey, ShareSnapshot, ShareState, StoredDelivery};
+pub use state_api::{StateApi, StateReport, StateResult, WirePartition};
 
 /// The start offset on the wire of a share-partition whose leader has not applied `share.auto.offset.reset` yet.
 pub const UNKNOWN_START_OFFSET: i64 = -1;

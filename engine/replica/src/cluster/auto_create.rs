@@ -8,11 +8,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_coordinator_topic, is_internal};
+use sakia_config::internal_topics::{
+    OFFSETS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC, is_coordinator_topic, is_internal,
+};
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::limits::NEW_PARTITIONS_MAX;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Instant, OneshotSender, TaskPriority, maybe_yield, now, sleep, spawn, timeout};
+use sakia_metadata::Image;
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -59,17 +62,17 @@ impl AutoTopicCreator {
     /// Starts creating those of the topics that do not exist. `reply` receives a result for every distinct name.
     pub(super) fn submit(
         self: &Rc<Self>,
-        names: Vec<String>,
+        topics: impl Iterator<Item = CreatableTopic> + 'static,
         requester: Option<TopicRequester>,
         reply: OneshotSender<TopicResults>,
     ) {
         let Some(permit) = self.in_flight.try_acquire_one() else {
-            let _ = reply.send(names.into_iter().map(|name| (name, ErrorCode::LeaderNotAvailable)).collect());
+            let _ = reply.send(topics.map(|topic| (topic.name, ErrorCode::LeaderNotAvailable)).collect());
             return;
         };
         let creator = self.clone();
         spawn(TaskPriority::Foreground, async move {
-            let results = creator.create_topics(names, requester.as_ref()).await;
+            let results = creator.create_topics(topics, requester.as_ref()).await;
             // The client may have disconnected.
             let _ = reply.send(results);
             drop(permit);
@@ -81,17 +84,24 @@ impl AutoTopicCreator {
         self.context.image.borrow().topic_named(name).is_some()
     }
 
-    async fn create_topics(&self, names: Vec<String>, requester: Option<&TopicRequester>) -> TopicResults {
+    async fn create_topics(
+        &self,
+        requested: impl Iterator<Item = CreatableTopic>,
+        requester: Option<&TopicRequester>,
+    ) -> TopicResults {
         let config = &self.context.config;
         let deadline = now() + AUTO_CREATE_TIMEOUT;
         let mut codes: BTreeMap<String, ErrorCode> = BTreeMap::new();
         let mut topics = Vec::new();
-        for name in names {
+        for topic in requested {
             maybe_yield().await;
+            let name = topic.name.clone();
             let exists = self.topic_exists(&name);
-            let code = if exists { ErrorCode::None } else { validate_name(&name, config) };
+            let code =
+                if exists { ErrorCode::None } else { validate_name(&name, config, &self.context.image.borrow()) };
             if !exists && code == ErrorCode::None && !codes.contains_key(&name) {
-                topics.push(creatable_topic(&name, config));
+                // The broker creates an internal topic in its own name, so no client may have a say in it.
+                topics.push(if is_internal(&name) { creatable_topic(&name, config) } else { topic });
             }
             codes.insert(name, code);
         }
@@ -167,6 +177,7 @@ impl AutoTopicCreator {
             let (feature, key) = match name.as_str() {
                 OFFSETS_TOPIC => ("consumer groups", "offsets.topic.replication.factor"),
                 TRANSACTION_STATE_TOPIC => ("transactions", "transaction.state.log.replication.factor"),
+                SHARE_STATE_TOPIC => ("share groups", "share.coordinator.state.topic.replication.factor"),
                 _ => continue,
             };
             let is_repeated = self.last_results.borrow_mut().insert(name.clone(), *code) == Some(*code);
@@ -202,9 +213,12 @@ impl AutoTopicCreator {
 }
 
 /// Returns the error code for a topic name that must not be created automatically, or `ErrorCode::None`.
-fn validate_name(name: &str, config: &BrokerConfig) -> ErrorCode {
-    let is_created_on_demand =
-        is_coordinator_topic(name) || (name == TIER_METADATA_TOPIC && config.tiered_storage.enabled);
+fn validate_name(name: &str, config: &BrokerConfig, image: &Image) -> ErrorCode {
+    let is_created_on_demand = match name {
+        SHARE_STATE_TOPIC => image.has_share_and_streams_groups(),
+        TIER_METADATA_TOPIC => config.tiered_storage.enabled,
+        _ => is_coordinator_topic(name),
+    };
     match check_topic_name(name) {
         Err(error) => error.code(),
         Ok(()) if is_internal(name) && !is_created_on_demand => ErrorCode::UnknownTopicOrPartition,
@@ -251,16 +265,24 @@ pub fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
         let segment_bytes = entry(key, &segment_bytes.to_string());
         vec![entry("cleanup.policy", "compact"), entry("compression.type", "producer"), segment_bytes]
     };
+    let never_unclean = |segment_bytes, min_insync_replicas: usize| {
+        let mut configs = compacted(segment_bytes);
+        configs.push(entry("min.insync.replicas", &min_insync_replicas.to_string()));
+        configs.push(entry("unclean.leader.election.enable", "false"));
+        configs
+    };
     let (partitions, replicas, configs) = match name {
         OFFSETS_TOPIC => {
             (config.groups.partitions, config.groups.replication_factor, compacted(config.groups.segment_bytes))
         }
         TRANSACTION_STATE_TOPIC => {
-            let transactions = &config.transactions;
-            let mut configs = compacted(transactions.segment_bytes);
-            configs.push(entry("min.insync.replicas", &transactions.min_insync_replicas.to_string()));
-            configs.push(entry("unclean.leader.election.enable", "false"));
-            (transactions.partitions, transactions.replication_factor, configs)
+            let txns = &config.transactions;
+            (txns.partitions, txns.replication_factor, never_unclean(txns.segment_bytes, txns.min_insync_replicas))
+        }
+        SHARE_STATE_TOPIC => {
+            let shares = &config.shares;
+            let configs = never_unclean(shares.segment_bytes, shares.min_insync_replicas);
+            (shares.partitions, shares.replication_factor, configs)
         }
         TIER_METADATA_TOPIC => {
             // The topic is replayed from the start and is not compacted. Deleting records would lose remote segment

@@ -9,9 +9,11 @@ use sakia_config::BrokerConfig;
 use sakia_controller::command::{FailedReplica, NewWalEpoch};
 use sakia_io::{Instant, OneshotSender};
 use sakia_metadata::{Event, Image};
+use sakia_network::connection::Request;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicIdPartition, Uuid};
+use sakia_protocol::messages::create_topics::CreatableTopic;
 use sakia_replication::IsrProposal;
 
 use super::placement::messages::{MoveError, PlacementUpdate};
@@ -58,6 +60,12 @@ pub struct TopicRequester {
     pub client_id: Option<String>,
 }
 
+impl TopicRequester {
+    pub fn of(request: &Request) -> Self {
+        Self { client: ForwardedClient::of(request), client_id: request.client_id.as_deref().map(str::to_owned) }
+    }
+}
+
 /// A request to the broker's control thread.
 pub enum ControlMessage {
     /// Proposes ISR changes to the controller. Accepted changes arrive as metadata events, and the error codes identify
@@ -84,6 +92,12 @@ pub enum ControlMessage {
     /// topics are created in the broker's name, and the others in that of `requester`.
     AutoCreateTopics {
         names: Vec<String>,
+        requester: Option<TopicRequester>,
+        reply: OneshotSender<Vec<(String, ErrorCode)>>,
+    },
+    /// Like `AutoCreateTopics`, for topics that do not get the broker's defaults.
+    CreateTopics {
+        topics: Vec<CreatableTopic>,
         requester: Option<TopicRequester>,
         reply: OneshotSender<Vec<(String, ErrorCode)>>,
     },

@@ -200,7 +200,11 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
                 forward::start(context.clone(), frame, client, timeout, reply)
             }
             ControlMessage::AutoCreateTopics { names, requester, reply } => {
-                topic_creator.submit(names, requester, reply)
+                let config = context.config.clone();
+                topic_creator.submit(names.into_iter().map(move |it| creatable_topic(&it, &config)), requester, reply)
+            }
+            ControlMessage::CreateTopics { topics, requester, reply } => {
+                topic_creator.submit(topics.into_iter(), requester, reply)
             }
             ControlMessage::FailReplicas { broker_epoch, replicas, reply } => {
                 alter_partition.fail_replicas(broker_epoch, replicas, reply);

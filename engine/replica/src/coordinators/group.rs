@@ -1,5 +1,6 @@
 //! Hosts the group coordinators, which store their state in `__consumer_offsets`.
 
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -7,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_config::{AssignorKind, BrokerConfig, ConsumerGroupConfig};
+use sakia_config::{AssignorKind, BrokerConfig, GroupConfigs};
 use sakia_coordinator::group::consumer::ConsumerConfig;
 use sakia_coordinator::group::consumer::assignor::Assignor;
 use sakia_coordinator::group::metadata::{
@@ -17,18 +18,19 @@ use sakia_coordinator::group::share::finish_state_change;
 use sakia_coordinator::group::streams::StreamsConfig;
 use sakia_coordinator::group::{GroupCommand, GroupConfig, GroupCoordinator, GroupCounts};
 use sakia_coordinator::{Effects, StateBudget};
-use sakia_io::{Instant, blocking_clock, sleep};
+use sakia_io::{Instant, TaskPriority, blocking_clock, sleep, spawn};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metrics::LimitGauge;
-use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, TopicId, TopicIdPartition};
 use sakia_security::Principal;
 use sakia_security::authorizer::{AclWatcher, Authorizer, Requester};
 use tracing::info;
+use usize_cast::IntoUsize;
 
-use super::metrics::CoordinatorMetrics;
+use super::metrics::{CoordinatorMetrics, RebalanceCounters};
 use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
+use super::share::ShareStateClient;
 use super::step::OperationCost;
 use crate::partition::Partition;
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
@@ -46,13 +48,18 @@ pub struct GroupHost {
     acls: RefCell<AclWatcher>,
     acl_version: Cell<u64>,
     commit_timeout_gauge: LimitGauge,
-    /// The epochs that consumer groups have started since the metrics were last published.
-    rebalances: Cell<u64>,
+    pub(super) share_state: Rc<ShareStateClient>,
+    rebalances: RebalanceCounters,
     published: RefCell<GroupCounts>,
 }
 
 impl GroupHost {
-    pub fn new(replicas: &Rc<ReplicaManager>, memory: StateBudget, metrics: &CoordinatorMetrics) -> Self {
+    pub fn new(
+        replicas: &Rc<ReplicaManager>,
+        share_state: Rc<ShareStateClient>,
+        memory: StateBudget,
+        metrics: &CoordinatorMetrics,
+    ) -> Self {
         let groups = &replicas.config.groups;
         let config = GroupConfig {
             initial_rebalance_delay: groups.initial_rebalance_delay,
@@ -64,7 +71,7 @@ impl GroupHost {
             memory,
             gauges: metrics.group_limits.clone(),
         };
-        let assignors = groups.consumer.assignors.iter().map(|kind| match kind {
+        let assignors = groups.defaults.consumer.assignors.iter().map(|kind| match kind {
             AssignorKind::Uniform => Assignor::Uniform,
             AssignorKind::Range => Assignor::Range,
         });
@@ -75,7 +82,8 @@ impl GroupHost {
             acls: RefCell::default(),
             acl_version: Cell::new(0),
             commit_timeout_gauge: metrics.commit_timeout.clone(),
-            rebalances: Cell::new(0),
+            share_state,
+            rebalances: metrics.rebalances.clone(),
             published: RefCell::default(),
         }
     }
@@ -85,13 +93,20 @@ impl GroupHost {
 struct ImageMetadata {
     image: Arc<Image>,
     broker_config: Arc<BrokerConfig>,
-    /// The config of a consumer group without overrides, including the broker's dynamic values.
-    defaults: ConsumerGroupConfig,
+    /// The config of a group without overrides, including the broker's dynamic values.
+    defaults: GroupConfigs,
     assignors: Arc<[Assignor]>,
     acl_version: u64,
     clock: fn() -> Instant,
     /// The time limit starts when it is first checked, so that it excludes the wait for the blocking pool.
     match_deadline: OnceLock<Instant>,
+}
+
+impl ImageMetadata {
+    fn configs_of(&self, group_id: &str) -> Cow<'_, GroupConfigs> {
+        let overridden = self.image.group_configs(group_id).map(|overrides| self.defaults.with_overrides(overrides));
+        overridden.map_or(Cow::Borrowed(&self.defaults), Cow::Owned)
+    }
 }
 
 impl MetadataSource for ImageMetadata {
@@ -122,14 +137,17 @@ impl MetadataSource for ImageMetadata {
         self.image.brokers.get(&leader)?.rack.clone()
     }
 
-    /// The broker serves no API that creates a share group or a streams group, so it has no configs for them.
-    fn group_config(&self, _group_type: GroupType, group_id: &str) -> EffectiveGroupConfig {
-        let overridden = self.image.group_configs(group_id).map(|overrides| self.defaults.with_overrides(overrides));
-        let config = overridden.as_ref().unwrap_or(&self.defaults);
+    fn group_config(&self, group_type: GroupType, group_id: &str) -> EffectiveGroupConfig {
+        let configs = self.configs_of(group_id);
+        let config = match group_type {
+            GroupType::Consumer => configs.consumer.membership,
+            GroupType::Share => configs.share.membership,
+            GroupType::Streams => configs.streams.membership,
+        };
         EffectiveGroupConfig {
-            session_timeout: config.session_timeout,
-            heartbeat_interval: config.heartbeat_interval,
-            assignment_interval: config.assignment_interval,
+            session_timeout: config.session_timeout.duration(),
+            heartbeat_interval: config.heartbeat_interval.duration(),
+            assignment_interval: config.assignment_interval.duration(),
             max_size: config.max_size,
         }
     }
@@ -137,13 +155,19 @@ impl MetadataSource for ImageMetadata {
     fn consumer_config(&self) -> ConsumerConfig {
         ConsumerConfig {
             assignors: self.assignors.clone(),
-            allows_upgrade: self.defaults.migration_policy.allows_upgrade(),
-            allows_downgrade: self.defaults.migration_policy.allows_downgrade(),
+            allows_upgrade: self.defaults.consumer.migration_policy.allows_upgrade(),
+            allows_downgrade: self.defaults.consumer.migration_policy.allows_downgrade(),
         }
     }
 
-    fn streams_config(&self, _group_id: &str) -> StreamsConfig {
-        StreamsConfig::default()
+    fn streams_config(&self, group_id: &str) -> StreamsConfig {
+        let config = &self.configs_of(group_id).streams;
+        StreamsConfig {
+            initial_rebalance_delay: config.initial_rebalance_delay.duration(),
+            standby_replicas: config.standby_replicas.get().into_usize(),
+            rack_aware_assignment_tags: config.assignment_tags.clone(),
+            ..StreamsConfig::default()
+        }
     }
 
     fn acl_version(&self) -> Option<u64> {
@@ -186,7 +210,7 @@ impl CoordinatorHost for GroupHost {
         coordinator.set_metadata(Some(Arc::new(ImageMetadata {
             image,
             broker_config: self.replicas.config.clone(),
-            defaults: self.replicas.current_config().groups.consumer.clone(),
+            defaults: self.replicas.current_config().groups.defaults.clone(),
             assignors: self.assignors.clone(),
             acl_version: self.acl_version.get(),
             clock: blocking_clock(),
@@ -212,18 +236,22 @@ impl CoordinatorHost for GroupHost {
 
     fn execute(runtime: &Rc<GroupRuntime>, id: CoordinatorId, command: GroupCommand) {
         match command {
-            GroupCommand::CountRebalance(_) => runtime.host.rebalances.update(|count| count + 1),
+            GroupCommand::CountRebalance(group_type) => runtime.host.rebalances.of(group_type).increment(),
             GroupCommand::LogTimeout { group_id, member_id, timeout } => {
                 info!(group = ?group_id, member = ?member_id, "removed a group member after its {timeout} timeout");
             }
             GroupCommand::LogConversion { group_id, group_type } => {
                 info!(group = ?group_id, "converted a group to a {group_type} group")
             }
-            // The broker hosts no share coordinator, and has a share group only if a later release has stored one.
-            GroupCommand::ChangeShareState { group_id, .. } => {
-                runtime.update(id, OperationCost::Scan, move |coordinator, clock| {
-                    finish_state_change(coordinator, &group_id, Err(ErrorCode::UnsupportedVersion), clock)
-                });
+            GroupCommand::ChangeShareState { group_id, change } => {
+                let runtime = runtime.clone();
+                spawn(TaskPriority::Foreground, async move {
+                    let result = runtime.host.share_state.change(&group_id, change, &|| runtime.is_current(id)).await;
+                    runtime.update(id, OperationCost::Scan, move |coordinator, clock| {
+                        finish_state_change(coordinator, &group_id, result, clock)
+                    });
+                })
+                .detach();
             }
         }
     }
@@ -272,7 +300,7 @@ impl GroupRuntime {
                 *counts.by_state.entry(state).or_default() += count;
             }
         }
-        metrics.publish_groups(shard, &counts, &self.host.published.borrow(), self.host.rebalances.take());
+        metrics.publish_groups(shard, &counts, &self.host.published.borrow());
         self.host.published.replace(counts);
     }
 }

@@ -3,6 +3,8 @@
 //! The shard periodically sends its groups' committed offsets to the partitions' leaders in DescribeLag requests. The
 //! lag therefore does not depend on the consumers, and keeps rising after they have died. An offset that several groups
 //! have committed is sent once, and a shard without offsets sends nothing.
+//!
+//! The offsets of a share group are its start offsets, which the shard first reads from the share coordinators.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -24,7 +26,7 @@ use crate::metrics::cost::CostMetrics;
 use crate::metrics::{summed_over_shards, to_gauge_value};
 use crate::pacing::pace;
 use crate::partition::lag::UNDATED_OFFSETS_MAX;
-use crate::replica_manager::PeerPool;
+use crate::replica_manager::{PeerPool, ReplicaManager};
 
 /// The names of all lag metrics begin with this.
 pub const LAG_METRICS_PREFIX: &str = "sakia_group_lag_";
@@ -61,7 +63,8 @@ declare_metrics! {
     #[derive(Clone)]
     pub struct GroupLagMetrics {
         /// Offsets between a group's committed offsets and the high watermarks, summed over the topic's partitions.
-        /// Transaction markers count as well. The group's coordinator measures it every 30 seconds.
+        /// Transaction markers count as well. For a share group, these are the offsets that are not complete. The
+        /// group's coordinator measures it every 30 seconds.
         offsets: Gauges = per_group_and_topic("sakia_group_lag_offsets"),
         /// The age of the oldest record of the topic that the group has not committed, by the record's timestamp.
         age: Gauges = per_group_and_topic("sakia_group_lag_seconds").unit(Unit::Thousandth),
@@ -80,6 +83,8 @@ type GroupTopic = [String; 2];
 struct TopicOffsets {
     names: GroupTopic,
     partitions: Vec<(PartitionIndex, i64)>,
+    /// The records above these offsets that a share group has completed.
+    completed: i64,
 }
 
 /// A partition and an offset in it.
@@ -167,7 +172,6 @@ impl HighWatermarks {
 pub struct GroupLagMonitor {
     groups: Rc<GroupRuntime>,
     metrics: GroupLagMetrics,
-    peers: PeerPool,
     /// At most [`SAMPLED_OFFSETS_MAX`] entries.
     samples: BTreeMap<Position, Sample>,
     /// The partitions of `samples`.
@@ -180,11 +184,9 @@ pub struct GroupLagMonitor {
 
 impl GroupLagMonitor {
     pub fn new(groups: Rc<GroupRuntime>, metrics: GroupLagMetrics) -> Self {
-        let client_id = format!("{LAG_CLIENT_ID_PREFIX}{}", groups.replicas.config.node_id);
         Self {
             groups,
             metrics,
-            peers: PeerPool::new(client_id, TaskPriority::Background),
             samples: BTreeMap::new(),
             high_watermarks: BTreeMap::new(),
             sampled_at_ms: 0,
@@ -209,28 +211,50 @@ impl GroupLagMonitor {
         for key in self.groups.loaded_partitions() {
             let read = self.groups.read(&key, OperationCost::Scan, move |coordinator| {
                 let offsets = coordinator.committed_offsets();
-                Snapshot::new(offsets.map(|(group, topic, index, it)| (group, topic, index, it.offset)), budget)
+                let committed =
+                    Snapshot::new(offsets.map(|(group, topic, index, it)| (group, topic, index, it.offset)), budget);
+                let used: usize = committed.topics.iter().map(|topic| topic.partitions.len()).sum();
+                let shared = coordinator.share_partitions().map(|(group, topic, index)| (group, topic, index, 0));
+                [committed, Snapshot::new(shared, budget - used)]
             });
-            let Some((_, snapshot)) = read.await else { continue };
-            omitted += snapshot.omitted;
-            for (position, offsets) in snapshot.topics.into_iter().enumerate() {
-                budget -= offsets.partitions.len();
-                let [_, name] = &offsets.names;
-                if let Some(id) = self.groups.replicas.with_image(|image| Some(image.topic_named(name)?.id)) {
-                    topics.push((id, offsets));
+            let Some((_, snapshots)) = read.await else { continue };
+            for (snapshot, is_share) in snapshots.into_iter().zip([false, true]) {
+                omitted += snapshot.omitted;
+                for (position, mut offsets) in snapshot.topics.into_iter().enumerate() {
+                    budget -= offsets.partitions.len();
+                    let [_, name] = &offsets.names;
+                    if let Some(id) = self.groups.replicas.with_image(|image| Some(image.topic_named(name)?.id)) {
+                        if is_share {
+                            self.read_start_offsets(id, &mut offsets).await;
+                        }
+                        topics.push((id, offsets));
+                    }
+                    pace(position).await;
                 }
-                pace(position).await;
             }
             maybe_yield().await;
         }
         (topics, omitted)
     }
 
+    /// Gives the partitions of a share group their start offsets, and removes those for which none is known.
+    async fn read_start_offsets(&self, topic_id: TopicId, offsets: &mut TopicOffsets) {
+        let keys: Vec<TopicIdPartition> = offsets.positions(topic_id).map(|(key, _)| key).collect();
+        let reports = self.groups.host.share_state.describe(&offsets.names[0], &keys, &|| false).await;
+        offsets.partitions.clear();
+        for (key, report) in keys.into_iter().zip(reports) {
+            let Ok(Some(report)) = report else { continue };
+            offsets.partitions.extend(report.snapshot.state.start_offset.map(|start| (key.partition, start.get())));
+            offsets.completed = offsets.completed.saturating_add(to_gauge_value(report.complete_count));
+        }
+    }
+
     /// Replaces the samples. A position whose leader does not respond keeps its previous one, which grows older.
     async fn sample(&mut self, topics: &[(TopicId, TopicOffsets)]) {
         let now_ms = to_gauge_value(now().as_duration().as_millis());
         let elapsed_ms = now_ms - std::mem::replace(&mut self.sampled_at_ms, now_ms);
-        let responses = self.query_leaders(topics).await;
+        let queries = positions_of(topics).map(|position| self.query_for(position));
+        let responses = self.groups.host.share_state.lags.query(queries).await;
         let mut samples = BTreeMap::new();
         let mut high_watermarks = BTreeMap::new();
         for (count, position) in positions_of(topics).enumerate() {
@@ -260,39 +284,14 @@ impl GroupLagMonitor {
         if self.samples.get(&position).is_some_and(Sample::is_dated) { (position.0, i64::MAX) } else { position }
     }
 
-    /// Returns the responses of the leaders, by the result of [`Self::query_for`].
-    async fn query_leaders(&self, topics: &[(TopicId, TopicOffsets)]) -> BTreeMap<Position, OffsetLag> {
-        let replicas = &self.groups.replicas;
-        let mut by_leader: BTreeMap<BrokerId, BTreeSet<Position>> = BTreeMap::new();
-        for (count, position) in positions_of(topics).enumerate() {
-            if let Some((leader, _)) = replicas.metadata().leader_of(&position.0) {
-                by_leader.entry(leader).or_default().insert(self.query_for(position));
-            }
-            pace(count).await;
-        }
-        let mut queries = Vec::new();
-        for (leader, positions) in by_leader {
-            let Some(client) = self.peers.client(replicas, leader) else { continue };
-            let is_cross_zone = replicas.metadata().zone_of(leader) == ZoneRelation::Other;
-            let traffic = is_cross_zone.then(|| self.metrics.cross_zone_bytes.clone());
-            queries.push(spawn(TaskPriority::Background, query_leader(client, positions, traffic)));
-        }
-        let mut responses = BTreeMap::new();
-        for query in queries {
-            for (count, (position, described)) in query.await.into_iter().enumerate() {
-                responses.insert(position, described);
-                pace(count).await;
-            }
-        }
-        responses
-    }
-
     /// Replaces the published series with those of the `topics` that are furthest behind.
     async fn publish(&mut self, topics: Vec<(TopicId, TopicOffsets)>, mut omitted: usize) {
         let mut worst = BTreeSet::new();
         for (topic_id, offsets) in topics {
             let total = Lag::total(offsets.positions(topic_id).filter_map(|it| Some(self.samples.get(&it)?.lag)));
-            worst.extend(total.map(|lag| (lag, offsets.names)));
+            let total = total.map(|lag| Lag { offsets: lag.offsets.saturating_sub(offsets.completed).max(0), ..lag });
+            let [group, topic] = offsets.names;
+            worst.extend(total.map(|lag| (lag, [group_label(&group), topic])));
             if worst.len() > LAG_SERIES_MAX {
                 worst.pop_first();
                 omitted += 1;
@@ -361,7 +360,11 @@ impl Snapshot {
             pairs += usize::from(is_new);
             if count < offsets_max {
                 if is_new {
-                    topics.push(TopicOffsets { names: [group_label(group), topic.to_owned()], partitions: Vec::new() });
+                    topics.push(TopicOffsets {
+                        names: [group.to_owned(), topic.to_owned()],
+                        partitions: Vec::new(),
+                        completed: 0,
+                    });
                 }
                 topics.last_mut().expect("the topic has been added").partitions.push((partition, offset));
             } else if count == offsets_max && !is_new {
@@ -369,6 +372,48 @@ impl Snapshot {
             }
         }
         Self { omitted: pairs - topics.len(), topics }
+    }
+}
+
+/// Asks the leaders of partitions how far offsets are behind.
+pub(super) struct LagClient {
+    replicas: Rc<ReplicaManager>,
+    peers: PeerPool,
+    cross_zone_bytes: Counter,
+}
+
+impl LagClient {
+    pub(super) fn new(replicas: Rc<ReplicaManager>, metrics: &GroupLagMetrics) -> Self {
+        let peers =
+            PeerPool::new(format!("{LAG_CLIENT_ID_PREFIX}{}", replicas.config.node_id), TaskPriority::Background);
+        Self { replicas, peers, cross_zone_bytes: metrics.cross_zone_bytes.clone() }
+    }
+
+    /// Returns the descriptions of the positions whose leaders have responded.
+    pub(super) async fn query(&self, positions: impl Iterator<Item = Position>) -> BTreeMap<Position, OffsetLag> {
+        let replicas = &self.replicas;
+        let mut by_leader: BTreeMap<BrokerId, BTreeSet<Position>> = BTreeMap::new();
+        for (count, position) in positions.enumerate() {
+            if let Some((leader, _)) = replicas.metadata().leader_of(&position.0) {
+                by_leader.entry(leader).or_default().insert(position);
+            }
+            pace(count).await;
+        }
+        let mut queries = Vec::new();
+        for (leader, positions) in by_leader {
+            let Some(client) = self.peers.client(replicas, leader) else { continue };
+            let is_cross_zone = replicas.metadata().zone_of(leader) == ZoneRelation::Other;
+            let traffic = is_cross_zone.then(|| self.cross_zone_bytes.clone());
+            queries.push(spawn(TaskPriority::Background, query_leader(client, positions, traffic)));
+        }
+        let mut responses = BTreeMap::new();
+        for query in queries {
+            for (count, (position, described)) in query.await.into_iter().enumerate() {
+                responses.insert(position, described);
+                pace(count).await;
+            }
+        }
+        responses
     }
 }
 

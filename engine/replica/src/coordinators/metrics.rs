@@ -35,9 +35,15 @@ declare_metrics! {
         consumer_groups: Gauges = metric("kafka_server_group_coordinator_metrics_consumer_group_count")
             .labels(&["state"])
             .kafka("kafka.server:type=group-coordinator-metrics,name=consumer-group-count"),
-        /// Group epochs that consumer groups (KIP-848) have started.
-        consumer_rebalances: Counter = metric("kafka_server_group_coordinator_metrics_consumer_group_rebalance_total")
-            .kafka("kafka.server:type=group-coordinator-metrics,name=consumer-group-rebalance-count"),
+        /// Share groups (KIP-932) by state: `empty` or `stable`.
+        share_groups: Gauges = metric("kafka_server_group_coordinator_metrics_share_group_count")
+            .labels(&["state"])
+            .kafka("kafka.server:type=group-coordinator-metrics,name=share-group-count"),
+        /// Streams groups (KIP-1071) by state: `empty`, `notready`, `assigning`, `reconciling` or `stable`.
+        streams_groups: Gauges = metric("kafka_server_group_coordinator_metrics_streams_group_count")
+            .labels(&["state"])
+            .kafka("kafka.server:type=group-coordinator-metrics,name=streams-group-count"),
+        pub(super) rebalances: RebalanceCounters,
         /// Committed offsets of the groups coordinated by this broker.
         offsets: Gauges = summed_over_shards("kafka_coordinator_group_groupmetadatamanager_numoffsets")
             .kafka("kafka.coordinator.group:type=GroupMetadataManager,name=NumOffsets"),
@@ -51,13 +57,40 @@ declare_metrics! {
     }
 }
 
+declare_metrics! {
+    /// Rebalances of the groups whose assignments the coordinator computes.
+    #[derive(Clone)]
+    pub struct RebalanceCounters {
+        /// Group epochs that consumer groups (KIP-848) have started.
+        consumer: Counter = metric("kafka_server_group_coordinator_metrics_consumer_group_rebalance_total")
+            .kafka("kafka.server:type=group-coordinator-metrics,name=consumer-group-rebalance-count"),
+        /// Group epochs that share groups have started.
+        share: Counter = metric("kafka_server_group_coordinator_metrics_share_group_rebalance_total")
+            .kafka("kafka.server:type=group-coordinator-metrics,name=share-group-rebalance-count"),
+        /// Group epochs that streams groups have started.
+        streams: Counter = metric("kafka_server_group_coordinator_metrics_streams_group_rebalance_total")
+            .kafka("kafka.server:type=group-coordinator-metrics,name=streams-group-rebalance-count"),
+    }
+}
+
+impl RebalanceCounters {
+    pub(super) fn of(&self, group_type: GroupType) -> &Counter {
+        match group_type {
+            GroupType::Consumer => &self.consumer,
+            GroupType::Share => &self.share,
+            GroupType::Streams => &self.streams,
+        }
+    }
+}
+
 fn group_limit_gauges(registry: &Registry) -> GroupLimitGauges {
     let limits = registry.limits();
     GroupLimitGauges {
         classic_group_size: limits.gauge("group.max.size"),
         consumer_group_size: limits.gauge("group.consumer.max.size"),
+        share_group_size: limits.gauge("group.share.max.size"),
+        streams_group_size: limits.gauge("group.streams.max.size"),
         offset_metadata_bytes: limits.gauge("offset.metadata.max.bytes"),
-        ..GroupLimitGauges::default()
     }
 }
 
@@ -68,7 +101,7 @@ impl CoordinatorMetrics {
     }
 
     /// The gauges with labels are shared by all shards, so each shard adds the change since its `previous` counts.
-    pub(super) fn publish_groups(&self, shard: &str, counts: &GroupCounts, previous: &GroupCounts, rebalances: u64) {
+    pub(super) fn publish_groups(&self, shard: &str, counts: &GroupCounts, previous: &GroupCounts) {
         let count = |counts: &GroupCounts, state| to_gauge_value(counts.by_state.get(&state).copied().unwrap_or(0));
         let classic = State::ALL.map(|state| count(counts, GroupState::Classic(state)));
         for (gauges, count) in [&self.empty, &self.preparing, &self.completing, &self.stable].into_iter().zip(classic) {
@@ -79,10 +112,13 @@ impl CoordinatorMetrics {
         for state in GroupState::all() {
             let change = count(counts, state) - count(previous, state);
             self.by_protocol.with(&[state.group_type()]).add(change);
-            if let GroupState::Modern(GroupType::Consumer, _) = state {
-                self.consumer_groups.with(&[&state.name().to_ascii_lowercase()]).add(change);
-            }
+            let by_state = match state {
+                GroupState::Modern(GroupType::Consumer, _) => &self.consumer_groups,
+                GroupState::Modern(GroupType::Share, _) => &self.share_groups,
+                GroupState::Modern(GroupType::Streams, _) => &self.streams_groups,
+                _ => continue,
+            };
+            by_state.with(&[&state.name().to_ascii_lowercase()]).add(change);
         }
-        self.consumer_rebalances.add(rebalances);
     }
 }

@@ -10,6 +10,7 @@ pub mod lag;
 mod loading;
 pub mod metrics;
 mod runtime;
+pub mod share;
 mod step;
 pub mod transaction;
 mod writer;
@@ -18,7 +19,7 @@ use sakia_coordinator::partition_for;
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 
-pub use runtime::{CoordinatorGeneration, CoordinatorRequest};
+pub use runtime::{CoordinatorGeneration, CoordinatorHost, CoordinatorRequest, CoordinatorRuntime};
 pub use step::OperationCost;
 
 /// Returns the partition of a coordinator topic that stores a group or transactional ID, if the topic exists.

@@ -74,6 +74,8 @@ pub enum ReplicaMessage {
     DescribeReplicas { query: Arc<ReplicaQuery>, reply: OneshotSender<BTreeMap<TopicId, TopicReplicas>> },
     /// Returns how far each offset is behind the end of its partition, in the same order.
     DescribeLag { offsets: Vec<(TopicIdPartition, i64)>, reply: OneshotSender<Vec<OffsetLag>> },
+    /// Counts the bytes that the members of share groups have received from each partition.
+    CountConsumed(Vec<(TopicIdPartition, usize)>),
     /// Returns the work counters of this shard's partitions.
     Survey { reply: OneshotSender<Vec<PartitionWork>> },
     /// Advances the log start offset of a leader partition to `offset`, or to the high watermark if `None`. Responds

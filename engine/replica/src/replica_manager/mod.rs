@@ -374,6 +374,11 @@ impl ReplicaManager {
             ReplicaMessage::RollForEviction { log_dir, space, reply } => {
                 respond_later(reply, eviction::roll_large_segments(self.partitions.clone(), log_dir, space))
             }
+            ReplicaMessage::CountConsumed(consumed) => {
+                for (key, bytes) in consumed {
+                    self.partition(&key).inspect(|partition| partition.replica().record_consumed(bytes));
+                }
+            }
             ReplicaMessage::Survey { reply } => drop(reply.send(self.mover.survey())),
             ReplicaMessage::LogSizes { reply } => respond_later(reply, self.logs.clone().log_sizes()),
             ReplicaMessage::DescribeLag { offsets, reply } => {

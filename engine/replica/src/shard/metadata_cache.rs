@@ -8,7 +8,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal};
+use sakia_config::internal_topics::{
+    OFFSETS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal,
+};
 use sakia_config::{
     BrokerConfig, CORDONED_LOG_DIRS, CleanupPolicy, DynamicBrokerConfig, MirrorState, TopicConfig, absolute_log_dir,
 };
@@ -177,6 +179,7 @@ impl MetadataCache {
             WAL_METADATA_TOPIC => defaults.with_retention(self.config.wal.retention),
             // The policy and the segment size are also these topics' own configs, unless an operator has created them.
             OFFSETS_TOPIC => coordinator_topic(self.config.groups.segment_bytes),
+            SHARE_STATE_TOPIC => coordinator_topic(self.config.shares.segment_bytes),
             TRANSACTION_STATE_TOPIC => coordinator_topic(self.config.transactions.segment_bytes),
             // Remote segments cannot be found without their events, so only the topic's own config may expire them.
             TIER_METADATA_TOPIC => TopicConfig { retention: None, retention_bytes: None, ..defaults },

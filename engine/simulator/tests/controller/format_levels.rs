@@ -1,13 +1,15 @@
-//! An upgrade to a level of `sakia.version` that exists only in these tests.
+//! An upgrade from level 1 of `sakia.version` to level 2.
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
 use sakia_io::sim::Crash;
 use sakia_io::sleep;
+use sakia_metadata::feature::FORMAT_LEVELS;
 use sakia_protocol::api::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
+use sakia_protocol::messages::share_fetch::ShareFetchRequest;
 use sakia_protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 
 use crate::harness::client::KafkaClient;
@@ -49,6 +51,11 @@ fn finalized_level(cluster: &Cluster) -> (i16, i64) {
     (feature.max_version_level, response.finalized_features_epoch)
 }
 
+fn fetch_as_share_member(cluster: &Cluster) -> ErrorCode {
+    let request = ShareFetchRequest { group_id: Some("g".into()), member_id: Some("m".into()), ..Default::default() };
+    ErrorCode::from_wire(call(cluster, request, 2).error_code)
+}
+
 /// Restarts a controller as a release that supports the levels up to `max_level`.
 fn restart_controller(cluster: &mut Cluster, number: usize, max_level: i16) {
     cluster.crash_controller(number, Crash::Kill);
@@ -67,7 +74,12 @@ fn restart_broker(cluster: &mut Cluster, number: usize, max_level: i16) {
 
 #[test]
 fn new_level_is_finalized_only_once_every_node_supports_it_and_is_never_undone() {
-    let mut cluster = Cluster::started(2, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
+    let mut cluster = Cluster::new(2, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
+    for node in cluster.controllers.iter_mut().chain(&mut cluster.brokers) {
+        node.edit_config(|config| config.quorum.format_levels.max = 1);
+    }
+    cluster.start_missing();
+    cluster.world.run_for(2 * RESTART_TIME);
     for number in 0..cluster.controllers.len() {
         assert_eq!(set_level(&cluster, 2, UPGRADE, false), ErrorCode::InvalidUpdateVersion);
         restart_controller(&mut cluster, number, 2);
@@ -82,12 +94,14 @@ fn new_level_is_finalized_only_once_every_node_supports_it_and_is_never_undone()
     restart_controller(&mut cluster, 2, 2);
 
     assert_eq!(set_level(&cluster, 2, UPGRADE, true), ErrorCode::None);
+    assert_eq!(fetch_as_share_member(&cluster), ErrorCode::UnsupportedVersion);
     let (before, epoch_before) = finalized_level(&cluster);
     assert_eq!(set_level(&cluster, 2, UPGRADE, false), ErrorCode::None);
     assert_eq!(set_level(&cluster, 1, UNSAFE_DOWNGRADE, false), ErrorCode::InvalidUpdateVersion);
     let (after, epoch_after) = finalized_level(&cluster);
     assert_eq!((before, after), (1, 2));
     assert!(epoch_after > epoch_before);
+    assert_eq!(fetch_as_share_member(&cluster), ErrorCode::None);
 
     restart_broker(&mut cluster, 0, 1);
     assert!(cluster.brokers[0].is_dead(), "a broker cannot be rolled back");
@@ -98,10 +112,7 @@ fn new_level_is_finalized_only_once_every_node_supports_it_and_is_never_undone()
 #[test]
 fn new_cluster_starts_at_the_latest_level() {
     let mut cluster = Cluster::new(3, &ClusterSpec::default());
-    for node in cluster.controllers.iter_mut().chain(&mut cluster.brokers) {
-        node.edit_config(|config| config.quorum.format_levels.max = 2);
-    }
     cluster.start_missing();
     cluster.world.run_for(2 * RESTART_TIME);
-    assert_eq!(finalized_level(&cluster).0, 2);
+    assert_eq!(finalized_level(&cluster).0, FORMAT_LEVELS.max);
 }

@@ -11,12 +11,41 @@
 //! incarnation separates clusters that have the same ID, such as a lost cluster and an empty one that was started in
 //! its place.
 
+use sakia_config::internal_topics::{OFFSETS_TOPIC, SHARE_STATE_TOPIC};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerId, MetadataIndex, PartitionIndex, TopicId, TopicIdPartition, Uuid};
 use sakia_remote::ObjectKey;
 use sakia_remote::key::normalize_prefix;
 
 use super::logs::chain::PartName;
+
+/// Whose progress a backup of offsets has. Both kinds have the same format, with the records of their own topic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OffsetsKind {
+    /// The committed offsets in `__consumer_offsets`.
+    Committed,
+    /// The snapshots in `__share_group_state`.
+    Share,
+}
+
+impl OffsetsKind {
+    pub const ALL: [Self; 2] = [Self::Committed, Self::Share];
+
+    /// Returns the name in keys and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Committed => "offsets",
+            Self::Share => "shares",
+        }
+    }
+
+    pub const fn topic(self) -> &'static str {
+        match self {
+            Self::Committed => OFFSETS_TOPIC,
+            Self::Share => SHARE_STATE_TOPIC,
+        }
+    }
+}
 
 /// Builds and parses the keys of the backups of one cluster incarnation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -64,14 +93,14 @@ impl BackupKeySpace {
         MetadataIndex::from_wire(key.as_str().strip_prefix(&self.metadata_prefix())?.parse().ok()?)
     }
 
-    pub fn offsets_prefix(&self) -> String {
-        format!("{}offsets/", self.root)
+    pub fn offsets_prefix(&self, kind: OffsetsKind) -> String {
+        format!("{}{}/", self.root, kind.name())
     }
 
     /// Returns the key of a backup of committed offsets. `writer` identifies the broker's process, which numbers its
     /// backups.
-    pub fn offsets(&self, broker: BrokerId, writer: Uuid, sequence: u64) -> ObjectKey {
-        ObjectKey::new(&format!("{}{broker}-{writer}-{sequence:020}", self.offsets_prefix()))
+    pub fn offsets(&self, kind: OffsetsKind, broker: BrokerId, writer: Uuid, sequence: u64) -> ObjectKey {
+        ObjectKey::new(&format!("{}{broker}-{writer}-{sequence:020}", self.offsets_prefix(kind)))
     }
 
     pub fn logs_prefix(&self) -> String {
@@ -122,7 +151,7 @@ mod tests {
         assert!(metadata(9) < metadata(10));
         assert_eq!(space.parse_metadata(&metadata(10)), Some(MetadataIndex::new(10)));
 
-        let offsets = |sequence| space.offsets(BrokerId::new(2), Uuid::ZERO, sequence);
+        let offsets = |sequence| space.offsets(OffsetsKind::Committed, BrokerId::new(2), Uuid::ZERO, sequence);
         assert!(offsets(9).as_str().ends_with("Bw/offsets/2-AAAAAAAAAAAAAAAAAAAAAA-00000000000000000009"));
         assert!(offsets(9) < offsets(10));
 

@@ -6,8 +6,8 @@ use sakia_replica::metrics::to_gauge_value;
 
 declare_metrics! {
     pub struct BackupMetrics {
-        /// Time since the latest backup of the `metadata`, the `offsets` or the compacted `logs` became outdated, or 0
-        /// if it is current. A restore would lose the changes of this period.
+        /// Time since the latest backup of the `metadata`, the `offsets`, the progress of `shares` or the compacted
+        /// `logs` became outdated, or 0 if it is current. A restore would lose the changes of this period.
         age: Gauges = metric("sakia_backup_age_seconds")
             .labels(&["kind", "shard"])
             .aggregation(Aggregation::Max)

@@ -22,11 +22,11 @@ mod store;
 
 use std::time::Duration;
 
-pub use key::BackupKeySpace;
+pub use key::{BackupKeySpace, OffsetsKind};
 pub use logs::{LogBackupCollector, LogBackupWriter};
 pub use metadata::{BackupRequest, MetadataBackupClient, MetadataBackupWriter};
 pub use metrics::BackupMetrics;
-pub use offsets::{ChangedOffsetsRequest, OffsetsBackupWriter, OffsetsTracker};
+pub use offsets::{ChangedOffsetsRequest, OffsetsBackupWriter, OffsetsTrackers};
 pub use store::{BackupStoreFactory, BackupStores};
 
 /// How often the writers check for changes, unless `backup.interval.ms` is shorter.

@@ -1,7 +1,9 @@
-//! Backs up the committed offsets of the partitions of `__consumer_offsets` that a broker leads.
+//! Backs up the progress of groups, from the partitions of `__consumer_offsets` and `__share_group_state` that a broker
+//! leads.
 //!
-//! An [`OffsetsTracker`] on each shard knows which of its partitions have changed. The [`OffsetsBackupWriter`] on shard
-//! 0 collects those partitions from all shards and uploads them in as few objects as their size allows.
+//! For each of those topics, a tracker on each shard knows which of its partitions have changed. An
+//! [`OffsetsBackupWriter`] on shard 0 collects those partitions from all shards and uploads them in as few objects as
+//! their size allows.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,23 +14,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_coordinator::CoordinatorRecord;
 use sakia_coordinator::group::{GroupCoordinator, GroupRecord};
+use sakia_coordinator::share::{ShareCoordinator, SnapshotRecord};
 use sakia_io::sync::notify::Notify;
 use sakia_io::{
     Instant, LogRateLimiter, OneshotReceiver, OneshotSender, RateLimiter, Sender, TaskPriority, now, oneshot,
     random_bytes, sleep, spawn, timeout, yield_now,
 };
+use sakia_metadata::Image;
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::StoreError;
-use sakia_replica::coordinators::group::GroupRuntime;
-use sakia_replica::coordinators::{CoordinatorGeneration, OperationCost};
+use sakia_replica::coordinators::group::GroupHost;
+use sakia_replica::coordinators::share::ShareHost;
+use sakia_replica::coordinators::{CoordinatorGeneration, CoordinatorHost, CoordinatorRuntime, OperationCost};
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 
 use super::format::{BackupObject, OffsetsBackup, OffsetsVersion, OffsetsVersions, PartitionOffsets, StoredRecord};
 use super::metrics::AgeGauge;
 use super::retention::Retention;
-use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL};
+use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL, OffsetsKind};
 
 /// The number of backups that may follow each other without the configured interval.
 const BURST: u32 = 10;
@@ -36,11 +41,12 @@ const BURST: u32 = 10;
 /// The size at which a backup is split between two partitions, so that each upload ends within its timeout.
 const OBJECT_BYTES_MAX: usize = 8 << 20;
 
-/// The committed offsets of partitions of `__consumer_offsets`, before they are encoded.
-type Snapshots = BTreeMap<PartitionIndex, (OffsetsVersion, Vec<GroupRecord>)>;
+/// The records of partitions of a coordinator topic.
+type Snapshots = BTreeMap<PartitionIndex, PartitionOffsets>;
 
 /// A request for the partitions of a shard that have changed since their latest backup.
 pub struct ChangedOffsetsRequest {
+    kind: OffsetsKind,
     /// Whether a bucket lacks backups, which makes all partitions count as changed.
     is_repair: bool,
     reply: OneshotSender<Snapshots>,
@@ -48,8 +54,9 @@ pub struct ChangedOffsetsRequest {
     stored: OneshotReceiver<BTreeSet<PartitionIndex>>,
 }
 
-/// Writes a broker's backups of committed offsets.
+/// Writes a broker's backups of one kind of offsets.
 pub struct OffsetsBackupWriter {
+    kind: OffsetsKind,
     replicas: Rc<ReplicaManager>,
     stores: Rc<BackupStores>,
     trackers: Arc<[Sender<ChangedOffsetsRequest>]>,
@@ -59,17 +66,26 @@ pub struct OffsetsBackupWriter {
 }
 
 impl OffsetsBackupWriter {
-    /// Spawns the writer, which runs until the shard stops.
+    /// Spawns a writer for each kind, which runs until the shard stops.
     pub fn start(
-        replicas: Rc<ReplicaManager>,
-        stores: Rc<BackupStores>,
-        trackers: Arc<[Sender<ChangedOffsetsRequest>]>,
+        replicas: &Rc<ReplicaManager>,
+        stores: &Rc<BackupStores>,
+        trackers: &Arc<[Sender<ChangedOffsetsRequest>]>,
         interval: Duration,
         metrics: &BackupMetrics,
     ) {
         let id = Uuid::from_bytes(random_bytes());
-        let writer = Self { replicas, stores, trackers, id, failures: metrics.failures_of("offsets") };
-        spawn(TaskPriority::Background, writer.run(interval)).detach();
+        for kind in OffsetsKind::ALL {
+            let writer = Self {
+                kind,
+                replicas: replicas.clone(),
+                stores: stores.clone(),
+                trackers: trackers.clone(),
+                id,
+                failures: metrics.failures_of(kind.name()),
+            };
+            spawn(TaskPriority::Background, writer.run(interval)).detach();
+        }
     }
 
     async fn run(self, interval: Duration) {
@@ -79,6 +95,11 @@ impl OffsetsBackupWriter {
         let mut repairs = 0;
         loop {
             sleep(CHECK_INTERVAL.min(interval)).await;
+            let is_enabled =
+                |image: &Image| self.kind == OffsetsKind::Committed || image.has_share_and_streams_groups();
+            if !self.replicas.with_image(|image| is_enabled(image) && image.topic_named(self.kind.topic()).is_some()) {
+                continue;
+            }
             let latest_repairs = self.stores.poll_repairs();
             if !limiter.is_ready(now().as_duration()) || !self.stores.is_usable() {
                 continue;
@@ -96,7 +117,8 @@ impl OffsetsBackupWriter {
                     self.failures.increment();
                     if let Some(failures) = failure_log.record(1, now().as_duration()) {
                         let prefix = BackupKeySpace::common_prefix(&self.stores.prefix);
-                        warn!(failures, prefix, %error, "failed to back up committed offsets; retrying");
+                        let topic = self.kind.topic();
+                        warn!(failures, prefix, topic, %error, "failed to back up committed offsets; retrying");
                     }
                     break;
                 }
@@ -119,7 +141,8 @@ impl OffsetsBackupWriter {
         let mut confirmations = Vec::new();
         for tracker in self.trackers.iter() {
             let (confirmation, stored) = oneshot();
-            snapshots.extend(tracker.request(|reply| ChangedOffsetsRequest { is_repair, reply, stored }).await?);
+            let request = |reply| ChangedOffsetsRequest { kind: self.kind, is_repair, reply, stored };
+            snapshots.extend(tracker.request(request).await?);
             confirmations.push(confirmation);
         }
         Some((snapshots, confirmations))
@@ -127,8 +150,8 @@ impl OffsetsBackupWriter {
 
     async fn write_backup(&self, bytes: Bytes, versions: OffsetsVersions, sequence: u64) -> Result<(), StoreError> {
         let space = self.replicas.with_image(|image| BackupKeySpace::of(&self.stores.prefix, image));
-        let key = space.offsets(self.replicas.config.node_id, self.id, sequence);
-        self.stores.write(key, bytes, Retention::Offsets { prefix: space.offsets_prefix(), versions }).await
+        let key = space.offsets(self.kind, self.replicas.config.node_id, self.id, sequence);
+        self.stores.write(key, bytes, Retention::Offsets { prefix: space.offsets_prefix(self.kind), versions }).await
     }
 }
 
@@ -136,10 +159,9 @@ impl OffsetsBackupWriter {
 /// The smallest partitions come first, so that one whose upload times out does not keep them from being backed up.
 fn encode(snapshots: Snapshots) -> Vec<(Bytes, OffsetsVersions)> {
     let mut partitions = Vec::new();
-    for (partition, (version, records)) in snapshots {
-        let records: Vec<StoredRecord> = records.iter().filter_map(StoredRecord::of).collect();
-        let sizes = records.iter().map(|record| record.key.as_ref().map_or(0, Bytes::len) + record.value.len());
-        partitions.push((sizes.sum::<usize>(), partition, PartitionOffsets { version, records }));
+    for (partition, offsets) in snapshots {
+        let sizes = offsets.records.iter().map(|record| record.key.as_ref().map_or(0, Bytes::len) + record.value.len());
+        partitions.push((sizes.sum::<usize>(), partition, offsets));
     }
     partitions.sort_by_key(|(size, ..)| *size);
     let mut backups: Vec<(usize, OffsetsBackup)> = Vec::new();
@@ -155,16 +177,90 @@ fn encode(snapshots: Snapshots) -> Vec<(Bytes, OffsetsVersions)> {
     backups.into_iter().map(|(_, backup)| (backup.encode(), backup.versions())).collect()
 }
 
+/// A coordinator whose state is backed up.
+trait BackedUp {
+    const KIND: OffsetsKind;
+
+    /// Returns a number that grows whenever the records may have changed.
+    fn changes(&self) -> u64;
+
+    fn records(&self) -> Vec<StoredRecord>;
+}
+
+impl BackedUp for GroupCoordinator {
+    const KIND: OffsetsKind = OffsetsKind::Committed;
+
+    fn changes(&self) -> u64 {
+        self.offset_changes()
+    }
+
+    fn records(&self) -> Vec<StoredRecord> {
+        let records = self.committed_offsets().map(|(group_id, topic, partition, committed)| GroupRecord::Offset {
+            group_id: group_id.to_owned(),
+            topic: topic.to_owned(),
+            partition,
+            committed: Some(committed.clone()),
+        });
+        records.filter_map(|record| StoredRecord::of(&record)).collect()
+    }
+}
+
+impl BackedUp for ShareCoordinator {
+    const KIND: OffsetsKind = OffsetsKind::Share;
+
+    fn changes(&self) -> u64 {
+        self.last_change()
+    }
+
+    fn records(&self) -> Vec<StoredRecord> {
+        let records = self.snapshots().map(|(key, snapshot)| SnapshotRecord {
+            key: key.clone(),
+            snapshot: Some(snapshot.clone()),
+            written_ms: 0,
+        });
+        records.filter_map(|record| StoredRecord::of(&record)).collect()
+    }
+}
+
+/// The trackers of one shard.
+pub struct OffsetsTrackers {
+    committed: Rc<OffsetsTracker<GroupHost>>,
+    shares: Rc<OffsetsTracker<ShareHost>>,
+}
+
+impl OffsetsTrackers {
+    /// Creates the trackers and spawns their tasks, which run until the shard stops.
+    pub fn start(
+        replicas: &Rc<ReplicaManager>,
+        groups: Rc<CoordinatorRuntime<GroupHost>>,
+        shares: Rc<CoordinatorRuntime<ShareHost>>,
+        interval: Duration,
+        metrics: &BackupMetrics,
+    ) -> Self {
+        Self {
+            committed: OffsetsTracker::start(replicas.clone(), groups, interval, metrics),
+            shares: OffsetsTracker::start(replicas.clone(), shares, interval, metrics),
+        }
+    }
+
+    pub fn handle(&self, request: ChangedOffsetsRequest) {
+        match request.kind {
+            OffsetsKind::Committed => self.committed.handle(request),
+            OffsetsKind::Share => self.shares.handle(request),
+        }
+    }
+}
+
 /// Tracks which of the partitions that a shard leads differ from their latest backup.
-pub struct OffsetsTracker {
+struct OffsetsTracker<H: CoordinatorHost> {
     replicas: Rc<ReplicaManager>,
-    groups: Rc<GroupRuntime>,
+    groups: Rc<CoordinatorRuntime<H>>,
     /// The writer sends one request at a time.
     request: Cell<Option<ChangedOffsetsRequest>>,
     requested: Notify,
 }
 
-/// A coordinator and its [`GroupCoordinator::offset_changes`]. A new coordinator counts as a change, because the latest
+/// A coordinator and its [`BackedUp::changes`]. A new coordinator counts as a change, because the latest
 /// backup may be that of another broker in between.
 type Revision = (CoordinatorGeneration, u64);
 
@@ -173,21 +269,20 @@ enum BackupState {
     Outdated { since: Instant },
 }
 
-impl OffsetsTracker {
-    /// Creates the tracker and spawns its task, which runs until the shard stops.
-    pub fn start(
+impl<H: CoordinatorHost<Machine: BackedUp>> OffsetsTracker<H> {
+    fn start(
         replicas: Rc<ReplicaManager>,
-        groups: Rc<GroupRuntime>,
+        groups: Rc<CoordinatorRuntime<H>>,
         interval: Duration,
         metrics: &BackupMetrics,
     ) -> Rc<Self> {
-        let age = metrics.age_of("offsets", replicas.id.index());
+        let age = metrics.age_of(H::Machine::KIND.name(), replicas.id.index());
         let tracker = Rc::new(Self { replicas, groups, request: Cell::default(), requested: Notify::default() });
         spawn(TaskPriority::Background, tracker.clone().run(interval, age)).detach();
         tracker
     }
 
-    pub fn handle(&self, request: ChangedOffsetsRequest) {
+    fn handle(&self, request: ChangedOffsetsRequest) {
         self.request.set(Some(request));
         self.requested.notify();
     }
@@ -213,7 +308,7 @@ impl OffsetsTracker {
         let mut previous = std::mem::take(states);
         // Most partitions of a small cluster are never used.
         for key in self.groups.loaded_partitions().iter().filter(|key| self.log_end_offset(key) > Some(Offset::ZERO)) {
-            let latest = self.groups.read(key, OperationCost::Constant, GroupCoordinator::offset_changes).await;
+            let latest = self.groups.read(key, OperationCost::Constant, BackedUp::changes).await;
             let state = previous.remove(key).filter(|state| match state {
                 BackupState::Current(revision) => !is_repair && latest == Some(*revision),
                 BackupState::Outdated { .. } => true,
@@ -227,10 +322,11 @@ impl OffsetsTracker {
         let mut snapshots = Snapshots::new();
         let mut sent = Vec::new();
         for (key, _) in states.iter().filter(|(_, state)| matches!(state, BackupState::Outdated { .. })) {
-            let snapshot = |coordinator: &GroupCoordinator| (snapshot_of(coordinator), coordinator.offset_changes());
+            let snapshot = |coordinator: &H::Machine| (coordinator.records(), coordinator.changes());
             let read = self.groups.read(key, OperationCost::Scan, snapshot).await;
             if let Some(((generation, (records, changes)), end)) = read.zip(self.log_end_offset(key)) {
-                snapshots.insert(key.partition, (OffsetsVersion { epoch: generation.epoch, end }, records));
+                let version = OffsetsVersion { epoch: generation.epoch, end };
+                snapshots.insert(key.partition, PartitionOffsets { version, records });
                 sent.push((*key, BackupState::Current((generation, changes))));
             }
             yield_now().await;
@@ -248,20 +344,10 @@ impl OffsetsTracker {
     }
 }
 
-fn snapshot_of(coordinator: &GroupCoordinator) -> Vec<GroupRecord> {
-    let records = coordinator.committed_offsets().map(|(group_id, topic, partition, committed)| GroupRecord::Offset {
-        group_id: group_id.to_owned(),
-        topic: topic.to_owned(),
-        partition,
-        committed: Some(committed.clone()),
-    });
-    records.collect()
-}
-
 impl StoredRecord {
-    /// Encodes a record of `__consumer_offsets`. Returns `None` for a tombstone, and for a record that is too large to
+    /// Encodes a record of a coordinator. Returns `None` for a tombstone, and for a record that is too large to
     /// be in the log.
-    pub(crate) fn of(record: &GroupRecord) -> Option<Self> {
+    pub(crate) fn of(record: &impl CoordinatorRecord) -> Option<Self> {
         Some(Self { key: Some(record.key().ok()?), value: record.value().ok()?? })
     }
 }
@@ -290,8 +376,10 @@ mod tests {
             committed: Some(committed.clone()),
         };
         let version = OffsetsVersion { epoch: LeaderEpoch::new(1), end: Offset::new(1) };
-        let snapshot =
-            |(index, mib): (i32, i32)| (PartitionIndex::new(index), (version, (0..64 * mib).map(record).collect()));
+        let snapshot = |(index, mib): (i32, i32)| {
+            let records = (0..64 * mib).filter_map(|partition| StoredRecord::of(&record(partition))).collect();
+            (PartitionIndex::new(index), PartitionOffsets { version, records })
+        };
         let mut objects = Vec::new();
         for (bytes, versions) in encode((0..).zip([9, 3, 0, 4, 2]).map(snapshot).collect()) {
             assert_eq!(OffsetsBackup::decode(&bytes).unwrap().versions(), versions);

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, now};
@@ -16,7 +17,7 @@ use super::format::{BackupObject, OffsetsBackup, OffsetsVersions};
 /// The number of metadata backups that a bucket keeps.
 const RETAINED_IMAGES: usize = 10;
 
-/// The number of backups of each partition of `__consumer_offsets` that a bucket keeps.
+/// The number of backups of each partition of a coordinator topic that a bucket keeps.
 const RETAINED_OFFSETS: usize = 3;
 
 /// The minimum interval between searches for the offsets backups of other writers and of uploads that seemed to fail.
@@ -32,6 +33,13 @@ pub(super) enum Retention {
 /// Deletes old backups from one bucket.
 #[derive(Default)]
 pub(super) struct BackupCleaner {
+    /// The cleaners of the kinds of offsets, by key prefix.
+    offsets: RefCell<BTreeMap<String, Rc<OffsetsCleaner>>>,
+}
+
+/// Deletes the old backups of one kind of offsets.
+#[derive(Default)]
+struct OffsetsCleaner {
     /// The offsets backups that are known to have reached the bucket, and are not known to be superseded.
     offsets: RefCell<BTreeMap<ObjectKey, OffsetsVersions>>,
     /// The offsets backups that cannot be decoded. They are left alone, because nothing shows that they are superseded.
@@ -54,17 +62,20 @@ impl BackupCleaner {
                 delete(store, listed.into_iter().take(surplus).map(|object| object.key).collect()).await
             }
             Retention::Offsets { prefix, versions } => {
-                self.offsets.borrow_mut().insert(key, versions);
-                delete(store, self.take_superseded()).await?;
-                if self.scanned_at.get().is_none_or(|scanned_at| now() - scanned_at >= SCAN_INTERVAL) {
-                    self.scanned_at.set(Some(now()));
-                    self.scan(store, &prefix).await?;
+                let cleaner = self.offsets.borrow_mut().entry(prefix.clone()).or_default().clone();
+                cleaner.offsets.borrow_mut().insert(key, versions);
+                delete(store, cleaner.take_superseded()).await?;
+                if cleaner.scanned_at.get().is_none_or(|scanned_at| now() - scanned_at >= SCAN_INTERVAL) {
+                    cleaner.scanned_at.set(Some(now()));
+                    cleaner.scan(store, &prefix).await?;
                 }
                 Ok(())
             }
         }
     }
+}
 
+impl OffsetsCleaner {
     /// Reads the offsets backups that this broker does not know. It deletes the superseded ones as it goes, so a broker
     /// that may not delete stops early and does not download a growing number of backups.
     async fn scan(&self, store: &dyn ObjectStore, prefix: &str) -> Result<(), StoreError> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
+use sakia_config::internal_topics::is_internal;
 use sakia_io::wall_clock_ms;
 use sakia_metadata::Image;
 use sakia_protocol::binary::DecodeError;
@@ -19,6 +19,7 @@ use super::ownership::last_owner;
 use super::seed::Seed;
 use super::{BucketLocation, RestoreBuckets, RestoreError, RestoreOptions, RestoreReport};
 use crate::backup::BackupKeySpace;
+use crate::backup::OffsetsKind;
 use crate::backup::format::{BackupObject, MetadataBackup, OffsetsBackup, PartitionOffsets, StoredRecord};
 
 /// The cluster incarnation that is restored.
@@ -36,6 +37,8 @@ pub(super) struct Source {
     pub(super) warnings: Vec<String>,
     /// The backups of committed offsets, in descending order of their keys.
     offsets: Vec<StoredBackup>,
+    /// Likewise, the backups of the progress of share groups.
+    shares: Vec<StoredBackup>,
 }
 
 /// One copy of a backup.
@@ -137,24 +140,28 @@ impl Candidate {
         if let Some(topic) = image.topics().find(|topic| topic.is_tiered() && buckets.tiered.is_none()) {
             return Err(RestoreError::TieredStorageMissing { topic: topic.name.clone() });
         }
-        let offsets = list_backups(buckets.with_backups(), &space.offsets_prefix()).await?;
-        let keys = offsets.iter().map(|backup| backup.object.key.clone()).chain([space.metadata(image.index)]);
+        let offsets = list_backups(buckets.with_backups(), &space.offsets_prefix(OffsetsKind::Committed)).await?;
+        let shares = list_backups(buckets.with_backups(), &space.offsets_prefix(OffsetsKind::Share)).await?;
+        let keys = offsets.iter().chain(&shares).map(|backup| backup.object.key.clone());
+        let keys = keys.chain([space.metadata(image.index)]);
         let fingerprint = keys.fold(0, |sum, key| crc32c::crc32c_append(sum, key.as_str().as_bytes()));
-        Ok(Source { space, image, ancestors, time_ms, fingerprint, warnings, offsets })
+        Ok(Source { space, image, ancestors, time_ms, fingerprint, warnings, offsets, shares })
     }
 }
 
 impl Source {
-    /// Reads the newest valid backup of each partition of `__consumer_offsets`.
+    /// Reads the newest valid backup of each partition of a coordinator topic.
     ///
     /// A restored cluster that was lost again before it backed up a partition still has the seed of that partition.
     pub(super) async fn read_offsets(
         &self,
+        kind: OffsetsKind,
         buckets: &RestoreBuckets,
         report: &mut RestoreReport,
     ) -> Result<Vec<StoredRecord>, RestoreError> {
         let mut newest: BTreeMap<PartitionIndex, PartitionOffsets> = BTreeMap::new();
-        for copies in self.offsets.chunk_by(|one, other| one.object.key == other.object.key) {
+        let backups = if kind == OffsetsKind::Share { &self.shares } else { &self.offsets };
+        for copies in backups.chunk_by(|one, other| one.object.key == other.object.key) {
             let Some(backup) = read_any_copy::<OffsetsBackup>(copies, report).await? else { continue };
             for (partition, offsets) in backup.partitions {
                 if newest.get(&partition).is_none_or(|known| known.version < offsets.version) {
@@ -163,7 +170,7 @@ impl Source {
             }
         }
         let mut records = Vec::new();
-        if let Some((restore, topic)) = self.image.restore.as_ref().zip(self.image.topic_named(OFFSETS_TOPIC)) {
+        if let Some((restore, topic)) = self.image.restore.as_ref().zip(self.image.topic_named(kind.topic())) {
             let first = &buckets.with_backups()[..1];
             let space = BackupKeySpace::new(&first[0].prefix, &self.image.cluster_id, restore.source_incarnation);
             for key in topic.keys().filter(|key| !newest.contains_key(&key.partition)) {

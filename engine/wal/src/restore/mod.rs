@@ -27,6 +27,7 @@ mod ownership;
 mod plan;
 mod report;
 mod seed;
+mod share_state;
 mod streams;
 
 use std::path::{Path, PathBuf};

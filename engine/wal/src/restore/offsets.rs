@@ -21,8 +21,7 @@ pub(super) fn restore_offsets(
     report: &mut RestoreReport,
     now_ms: i64,
 ) -> Vec<(String, StoredRecord)> {
-    let logs: BTreeMap<(&str, i32), &PartitionReport> =
-        report.partitions.iter().map(|log| ((log.topic.as_str(), log.partition.get()), log)).collect();
+    let logs = restored_logs(&report.partitions);
     let mut restored = Vec::new();
     for StoredRecord { key, value } in records {
         let record = key.and_then(|key| GroupRecord::decode(&key, Some(&value)).ok().flatten());
@@ -56,11 +55,16 @@ pub(super) fn restore_offsets(
     restored
 }
 
+/// Indexes the partitions by topic name and index.
+pub(super) fn restored_logs(partitions: &[PartitionReport]) -> BTreeMap<(&str, i32), &PartitionReport> {
+    partitions.iter().map(|log| ((log.topic.as_str(), log.partition.get()), log)).collect()
+}
+
 /// Moves an offset that is outside of the restored log because records were lost to the nearest end of the log.
 ///
 /// Beyond the end, a consumer would skip the new records that reuse the lost offsets. Before the start, it would apply
 /// `auto.offset.reset`, which by default skips all records.
-fn clamp(offset: Offset, partition: &PartitionReport) -> Offset {
+pub(super) fn clamp(offset: Offset, partition: &PartitionReport) -> Offset {
     let is_lost = partition.lost.iter().any(|lost| (lost.start..lost.end).contains(&offset));
     if is_lost { offset.clamp(partition.log.start, partition.log.end) } else { offset.min(partition.log.end) }
 }

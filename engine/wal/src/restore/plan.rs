@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
+use sakia_config::internal_topics::{OFFSETS_TOPIC, SHARE_STATE_TOPIC, is_internal};
 use sakia_coordinator::partition_for;
 use sakia_io::{TaskPriority, random_bytes, try_join_bounded, wall_clock_ms};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, TIERED, TopicImage, WalAck, WalEpoch};
@@ -26,11 +26,13 @@ use super::image::ImageBuilder;
 use super::log_plan::{CollectedRecords, LogPlan};
 use super::offsets::restore_offsets;
 use super::seed::Seed;
+use super::share_state::restore_shares;
 use super::streams::{self, WalContents};
 use super::{
     BucketLocation, NewBroker, PartitionReport, RecordSource, RestoreBuckets, RestoreError, RestoreOptions,
     RestoreReport,
 };
+use crate::backup::OffsetsKind;
 use crate::backup::format::{BackupObject, StoredRecord};
 
 /// The number of seeds that are uploaded at once.
@@ -85,11 +87,16 @@ pub(super) async fn draft(
     for topic in source.image.topics_by_name() {
         planner.add_topic(topic).await?;
     }
-    let offsets = source.read_offsets(buckets, &mut planner.report).await?;
-    let offsets = restore_offsets(offsets, planner.image.image(), &mut planner.report, wall_clock_ms());
-    planner.seed_internal_topic(OFFSETS_TOPIC, offsets, options, |group_id, partitions| {
-        partition_for(group_id, i32::try_from(partitions).expect("bounded by max.partitions.per.topic"))
-    })?;
+    let offsets = source.read_offsets(OffsetsKind::Committed, buckets, &mut planner.report).await?;
+    let mut groups = restore_offsets(offsets, planner.image.image(), &mut planner.report, wall_clock_ms());
+    let shares = source.read_offsets(OffsetsKind::Share, buckets, &mut planner.report).await?;
+    let shares = restore_shares(shares, planner.image.image(), &mut planner.report, wall_clock_ms());
+    groups.extend(shares.groups);
+    for (topic, records) in [(OFFSETS_TOPIC, groups), (SHARE_STATE_TOPIC, shares.snapshots)] {
+        planner.seed_internal_topic(topic, records, options, |key, partitions| {
+            partition_for(key, i32::try_from(partitions).expect("bounded by max.partitions.per.topic"))
+        })?;
+    }
     let segment_events = std::mem::take(&mut planner.segment_events);
     planner.seed_internal_topic(TIER_METADATA_TOPIC, segment_events, options, metadata_partition_for)?;
     let Planner { wal, image, seeds, report, .. } = planner;

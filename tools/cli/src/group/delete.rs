@@ -2,10 +2,11 @@
 
 use clap::Args;
 use sakia_admin::format::quantity;
-use sakia_client::ClusterClient;
+use sakia_client::{Client, ClusterClient, share_groups};
 use serde_json::json;
 
-use super::{RETRY_TIMEOUT, committed_offsets};
+use super::RETRY_TIMEOUT;
+use super::progress::Progress;
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{print, print_deleted, printable};
@@ -58,28 +59,40 @@ fn delete_groups(cluster: &mut ClusterClient, args: &DeleteArgs) -> Result<(), C
 fn delete_offsets(cluster: &mut ClusterClient, args: &DeleteArgs) -> Result<(), CliError> {
     let mut planned = Vec::new();
     for group in &args.groups {
-        let mut offsets = committed_offsets(cluster, group)?;
+        let Progress { is_share, mut offsets, .. } = Progress::find(cluster, group)?;
+        if is_share && !args.partitions.is_all() {
+            return Err(CliError::failed(format!(
+                "share group {group} can delete its offsets only for whole topics; omit --partition"
+            )));
+        }
         offsets.retain(|(topic, index), _| args.topics.contains(topic) && args.partitions.contains(*index));
         if let Some(topic) = args.topics.iter().find(|name| !offsets.keys().any(|(topic, _)| topic == *name)) {
             return Err(CliError::failed(format!(
                 "group {group} has no offsets to delete for topic {topic}; `sakia group describe` shows its offsets"
             )));
         }
-        planned.push((group, offsets));
+        planned.push((group, is_share, offsets));
     }
-    let count = quantity(planned.iter().map(|(_, offsets)| offsets.len()).sum::<usize>(), "committed offset");
+    let count = quantity(planned.iter().map(|(.., offsets)| offsets.len()).sum::<usize>(), "committed offset");
     let groups = printable(&args.groups.join(", "));
     let topics = args.topics.join(", ");
     args.confirm.confirm(&format!("Delete {count} of {groups} for {topics}?"))?;
     let mut deleted = Vec::new();
     let mut text = String::new();
     let mut errors = Vec::new();
-    for (group, offsets) in planned {
+    for (group, is_share, offsets) in planned {
         // With one request per topic, a topic that is still subscribed does not obscure what was deleted.
         for name in &args.topics {
             let mut offsets = offsets.clone();
             offsets.retain(|(topic, _), _| topic == name);
-            if let Err(error) = cluster.on_coordinator(group, |client| client.delete_offsets(group, &offsets)) {
+            let delete = |client: &mut Client| {
+                if is_share {
+                    share_groups::delete_offsets(client, group, name)
+                } else {
+                    client.delete_offsets(group, &offsets)
+                }
+            };
+            if let Err(error) = cluster.on_coordinator(group, delete) {
                 errors.push(error.into());
                 continue;
             }

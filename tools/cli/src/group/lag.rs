@@ -1,9 +1,8 @@
-//! Computes a consumer group's lag from its committed offsets, the log end offsets and its assignment.
+//! Computes a group's lag from its committed offsets, the log end offsets and its assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sakia_admin::lag::lag;
 use sakia_admin::replicas::Total;
 use sakia_client::{
     Bootstrap, Client, ClusterClient, GroupDescription, Isolation, PartitionOffsets, TopicPartition, topic_names,
@@ -11,6 +10,7 @@ use sakia_client::{
 use sakia_protocol::list_offsets::LATEST;
 use serde::Serialize;
 
+use super::progress::Progress;
 use crate::error::CliError;
 use crate::output::{or_none, printable, row, table};
 
@@ -27,13 +27,20 @@ pub(super) struct PartitionLag {
     /// `None` if the partition no longer exists or has no leader.
     log_end_offset: Option<i64>,
     lag: Option<i64>,
+    /// In a share group, this is the last of the partition's members.
     member: Option<String>,
 }
 
 impl PartitionLag {
-    fn new((topic, partition): TopicPartition, current: Option<i64>, end: Option<i64>, member: Option<String>) -> Self {
-        let lag = current.zip(end).map(|(current, end)| lag(current, end));
-        Self { topic, partition, current_offset: current, log_end_offset: end, lag, member }
+    fn new(key: &TopicPartition, progress: &Progress, ends: &PartitionOffsets, member: Option<String>) -> Self {
+        Self {
+            topic: key.0.clone(),
+            partition: key.1,
+            current_offset: progress.offsets.get(key).copied(),
+            log_end_offset: ends.get(key).copied(),
+            lag: progress.lag(key, ends),
+            member,
+        }
     }
 }
 
@@ -43,19 +50,15 @@ pub(super) fn fetch(
     coordinator: &mut Client,
     bootstrap: &Bootstrap,
 ) -> Result<Vec<PartitionLag>, CliError> {
-    let committed = coordinator.committed_offsets(&group.group_id)?;
+    let progress = Progress::read(coordinator, &group.group_id, group.group_type)?;
     let mut assignees = BTreeMap::new();
     for member in &group.members {
         assignees.extend(member.partitions().into_iter().map(|partition| (partition, member.member_id.clone())));
     }
-    let partitions: BTreeSet<&TopicPartition> = committed.keys().chain(assignees.keys()).collect();
+    let partitions: BTreeSet<&TopicPartition> = progress.offsets.keys().chain(assignees.keys()).collect();
     let end_offsets = end_offsets(bootstrap, &partitions)?;
-    let lags = partitions.into_iter().map(|partition| {
-        let current = committed.get(partition).copied();
-        let end = end_offsets.get(partition).copied();
-        PartitionLag::new(partition.clone(), current, end, assignees.get(partition).cloned())
-    });
-    Ok(lags.collect())
+    let row = |key| PartitionLag::new(key, &progress, &end_offsets, assignees.get(key).cloned());
+    Ok(partitions.into_iter().map(row).collect())
 }
 
 /// Asks the leaders once for the log end offsets, and warns about those that they do not report.
@@ -72,10 +75,9 @@ pub(super) fn end_offsets(
     Ok(end_offsets.values)
 }
 
-/// Like [`total`], for a group's committed offsets.
-pub(super) fn total_of(committed: &PartitionOffsets, end_offsets: &PartitionOffsets) -> Option<i64> {
-    let lags = committed.iter().map(|(partition, offset)| Some(lag(*offset, *end_offsets.get(partition)?)));
-    lags.collect::<Total>().exact()
+/// Like [`total`], for all offsets of a group.
+pub(super) fn total_of(progress: &Progress, end_offsets: &PartitionOffsets) -> Option<i64> {
+    progress.offsets.keys().map(|partition| progress.lag(partition, end_offsets)).collect::<Total>().exact()
 }
 
 /// Returns the lag of all partitions with a committed offset, or `None` if there are none or a lag is unknown.
@@ -101,7 +103,13 @@ mod tests {
 
     #[test]
     fn lag_is_unknown_if_either_offset_is_unknown() {
-        let row = |current, end| PartitionLag::new(("t".to_owned(), 0), current, end, None);
+        let key = ("t".to_owned(), 0);
+        let offsets = |offset: Option<i64>| PartitionOffsets::from_iter(offset.map(|offset| (key.clone(), offset)));
+        let row = |current, end| {
+            let mut progress = Progress::default();
+            progress.offsets = offsets(current);
+            PartitionLag::new(&key, &progress, &offsets(end), None)
+        };
         assert_eq!(row(Some(3), Some(10)).lag, Some(7));
         assert_eq!(row(Some(10), Some(9)).lag, Some(0));
         assert_eq!((row(None, Some(9)).lag, row(Some(1), None).lag), (None, None));

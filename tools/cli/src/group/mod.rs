@@ -1,7 +1,8 @@
-//! `sakia group`: lists, describes and deletes consumer groups, and changes their offsets.
+//! `sakia group`: lists, describes and deletes groups, and changes their offsets.
 
 mod delete;
 mod lag;
+mod progress;
 mod seek;
 
 use std::time::Duration;
@@ -13,6 +14,7 @@ use sakia_protocol::messages::list_groups::ListedGroup;
 use serde_json::{Value, json};
 
 use self::lag::PartitionLag;
+use self::progress::Progress;
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{or_none, print, printable, row, table, table_with_numbers};
@@ -22,7 +24,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Subcommand)]
 pub enum GroupCommand {
-    /// List consumer groups with their lag
+    /// List groups with their lag
     #[command(after_help = "\
 Examples:
   # List all groups with their states and their total lag.
@@ -101,12 +103,12 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
     let mut groups = Vec::new();
     let result = for_each_broker(connection, |client, broker, listed| {
         for group in listed {
-            let committed = match client.committed_offsets(&group.group_id) {
+            let progress = match Progress::read(client, &group.group_id, &group.group_type) {
                 // The user may be allowed to list a group but not to describe it. Its lag is then unknown.
-                Err(error) if error.code().is_some() => PartitionOffsets::new(),
+                Err(error) if error.code().is_some() => Progress::default(),
                 result => result?,
             };
-            groups.push((group, broker, committed));
+            groups.push((group, broker, progress));
         }
         Ok(())
     });
@@ -114,21 +116,21 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
         return result;
     }
     groups.sort_unstable_by(|(a, ..), (b, ..)| a.group_id.cmp(&b.group_id));
-    let partitions = groups.iter().flat_map(|(.., committed)| committed.keys()).collect();
+    let partitions = groups.iter().flat_map(|(.., progress)| progress.offsets.keys()).collect();
     let end_offsets = lag::end_offsets(connection.bootstrap()?, &partitions)?;
-    let values = groups.iter().map(|(group, broker, committed)| {
+    let values = groups.iter().map(|(group, broker, progress)| {
         json!({
             "group": group.group_id,
             "type": group.group_type,
             "state": group.group_state,
             "protocol_type": group.protocol_type,
             "coordinator": broker,
-            "total_lag": lag::total_of(committed, &end_offsets),
+            "total_lag": lag::total_of(progress, &end_offsets),
         })
     });
     print(connection.output.format(), &values.collect(), || {
-        let rows = groups.iter().map(|(group, broker, committed)| {
-            let lag = or_none(lag::total_of(committed, &end_offsets));
+        let rows = groups.iter().map(|(group, broker, progress)| {
+            let lag = or_none(lag::total_of(progress, &end_offsets));
             row([&group.group_id, &group.group_type, &group.group_state, &group.protocol_type, broker, &lag])
         });
         table_with_numbers(&["group", "type", "state", "protocol type", "coordinator", "lag"], 5..6, rows)

@@ -3,11 +3,12 @@
 use clap::{ArgGroup, Args};
 use sakia_admin::format::quantity;
 use sakia_admin::lag::lag;
-use sakia_client::{ClusterClient, Isolation, PartitionOffsets, topic_names};
+use sakia_client::{Client, ClusterClient, Isolation, PartitionOffsets, share_groups, topic_names};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{RETRY_TIMEOUT, check_inactive, committed_offsets};
+use super::progress::Progress;
+use super::{RETRY_TIMEOUT, check_inactive};
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{self, OutputFormat, or_none, print, printable, row, table};
@@ -28,7 +29,7 @@ Examples:
 #[derive(Args)]
 #[command(group(ArgGroup::new("target").required(true).args(["to", "shift", "to_group"])))]
 pub struct SeekArgs {
-    /// Group id. The group is created if it does not exist
+    /// Group id. A consumer group is created if the group does not exist
     group: String,
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true, help = format!("Move to {}", position::SYNTAX))]
     to: Option<Position>,
@@ -68,7 +69,7 @@ pub(super) fn run(args: &SeekArgs) -> Result<(), CliError> {
     let group = &args.group;
     let format = args.connection.output.format();
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, RETRY_TIMEOUT)?;
-    let committed = committed_offsets(&mut cluster, group)?;
+    let Progress { is_share, offsets: committed, .. } = Progress::find(&mut cluster, group)?;
     match check_inactive(&mut cluster, group) {
         Err(error) if args.dry_run => eprintln!("warning: {error}"),
         result => result?,
@@ -82,7 +83,8 @@ pub(super) fn run(args: &SeekArgs) -> Result<(), CliError> {
         args.confirm.confirm(&format!("Commit {summary}?"))?;
         let offsets = changes.iter().map(|change| ((change.topic.clone(), change.partition), change.new_offset));
         let offsets: PartitionOffsets = offsets.collect();
-        cluster.on_coordinator(group, |client| client.commit_offsets(group, &offsets))?;
+        let change = if is_share { share_groups::reset_offsets } else { Client::commit_offsets };
+        cluster.on_coordinator(group, |client| change(client, group, &offsets))?;
     }
     print(format, &json!({ "group": group, "dry_run": args.dry_run, "partitions": changes }), || {
         if args.dry_run {
@@ -99,7 +101,7 @@ fn plan(
     args: &SeekArgs,
 ) -> Result<Vec<OffsetChange>, CliError> {
     let source = args.to_group.as_ref().unwrap_or(&args.group);
-    let base = if args.to_group.is_some() { committed_offsets(cluster, source)? } else { committed.clone() };
+    let base = if args.to_group.is_some() { Progress::find(cluster, source)?.offsets } else { committed.clone() };
     let no_offsets = |remedy: &str| CliError::failed(format!("group {source} has no committed offsets{remedy}"));
     let topics = if args.topics.is_empty() { topic_names(base.keys()) } else { args.topics.clone() };
     if topics.is_empty() {

@@ -28,6 +28,7 @@ console_requests! {
     describe_metrics::DescribeMetricsRequest = 0,
     describe_quorum::DescribeQuorumRequest = 2,
     describe_replicas::DescribeReplicasRequest = 0,
+    describe_share_group_offsets::DescribeShareGroupOffsetsRequest = 1,
     describe_transactions::DescribeTransactionsRequest = 0,
     describe_user_scram_credentials::DescribeUserScramCredentialsRequest = 0,
     // In a later version, the leader could redirect the console to a replica in the zone of its user.
@@ -39,4 +40,6 @@ console_requests! {
     metadata::MetadataRequest = 12,
     offset_fetch::OffsetFetchRequest = 8,
     sasl_handshake::SaslHandshakeRequest = 1,
+    share_group_describe::ShareGroupDescribeRequest = 1,
+    streams_group_describe::StreamsGroupDescribeRequest = 1,
 }

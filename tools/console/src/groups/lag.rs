@@ -6,14 +6,16 @@ use std::rc::Rc;
 
 use sakia_admin::lag::{CommittedOffsets, Lag, OffsetLags, TopicOffsets, lag_requests};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::client::SHARE;
 use sakia_protocol::ids::BrokerId;
+use sakia_protocol::messages::describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestedGroup};
 use sakia_protocol::messages::list_groups::ListedGroup;
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
 
 use super::history::LAG_INTERVAL;
 use crate::{PageContext, join_all};
 
-/// The number of groups in one OffsetFetch request.
+/// The number of groups in one request for offsets.
 const GROUPS_PER_REQUEST: usize = 100;
 
 /// The lag of a group in each topic that the user may describe, ordered by name.
@@ -26,8 +28,8 @@ pub(crate) type GroupLags = BTreeMap<String, TopicLags>;
 pub(crate) async fn read_all(context: &PageContext, groups: &[(BrokerId, ListedGroup)]) -> Rc<GroupLags> {
     let read = async {
         let of_coordinator = async |groups: &[(BrokerId, ListedGroup)]| {
-            let ids: Vec<&str> = groups.iter().map(|(_, group)| group.group_id.as_str()).collect();
-            committed_offsets(context, groups[0].0, &ids).await
+            let listed = groups.iter().map(|(_, group)| (group.group_type.as_str(), group.group_id.as_str()));
+            committed_offsets(context, groups[0].0, listed.collect()).await
         };
         let offsets = join_all(groups.chunk_by(|a, b| a.0 == b.0).map(of_coordinator)).await;
         let offsets: BTreeMap<String, CommittedOffsets> = offsets.into_iter().flatten().collect();
@@ -45,16 +47,28 @@ pub(crate) async fn read_all(context: &PageContext, groups: &[(BrokerId, ListedG
     lags
 }
 
-/// Returns the offsets of those of `group_ids` that `coordinator` describes to the user.
+/// Returns the offsets of those groups that `coordinator` describes to the user, given the type and the ID of each.
 pub(crate) async fn committed_offsets(
     context: &PageContext,
     coordinator: BrokerId,
-    group_ids: &[&str],
+    groups: Vec<(&str, &str)>,
 ) -> Vec<(String, CommittedOffsets)> {
+    let (shared, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(|(group_type, _)| *group_type == SHARE);
     let mut offsets = Vec::new();
-    for ids in group_ids.chunks(GROUPS_PER_REQUEST) {
-        let group =
-            |id: &&str| OffsetFetchRequestGroup { group_id: (*id).to_owned(), topics: None, ..Default::default() };
+    for ids in shared.chunks(GROUPS_PER_REQUEST) {
+        let groups = ids.iter().map(|(_, id)| RequestedGroup { group_id: (*id).to_owned(), topics: None }).collect();
+        let request = DescribeShareGroupOffsetsRequest { groups };
+        let Some((_, response)) = context.call_or_report(coordinator, &request).await else { break };
+        for group in response.groups {
+            offsets.extend(CommittedOffsets::of_share_group(context.metadata(), &group).map(|it| (group.group_id, it)));
+        }
+    }
+    for ids in others.chunks(GROUPS_PER_REQUEST) {
+        let group = |&(_, id): &(&str, &str)| OffsetFetchRequestGroup {
+            group_id: id.to_owned(),
+            topics: None,
+            ..Default::default()
+        };
         let request = OffsetFetchRequest { groups: ids.iter().map(group).collect(), ..Default::default() };
         let Some((_, response)) = context.call_or_report(coordinator, &request).await else { break };
         for group in response.groups.iter().filter(|group| group.error_code == ErrorCode::None.code()) {

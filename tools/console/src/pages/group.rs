@@ -1,6 +1,6 @@
 //! The page of one group: its members, its lag over time, and its lag in each partition.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use minijinja::Value;
@@ -10,15 +10,15 @@ use sakia_admin::metadata::TopicMetadata;
 use sakia_io::{now, wall_clock_ms};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::client::{GroupDescription, MemberDescription};
+use sakia_protocol::client::{CLASSIC, CONSUMER, GroupDescription, MemberDescription};
 use sakia_protocol::ids::BrokerId;
 use serde::Serialize;
 
 use crate::chart::{self, TimeRange};
-use crate::groups::description::{describe_classic, describe_consumer};
+use crate::groups::description::describe_groups;
 use crate::groups::history::lag_charts;
 use crate::groups::{lag, list_groups};
-use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination, join};
+use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination};
 
 /// The number of assigned topics, and of ranges of partitions in each, that a member's row shows.
 const ASSIGNED_TOPICS_MAX: usize = 3;
@@ -74,14 +74,15 @@ type Assignment = Vec<(Arc<TopicMetadata>, Vec<i32>)>;
 /// A partition in which the group has a committed offset or a member.
 struct GroupPartition<'a> {
     topic: &'a Arc<TopicMetadata>,
-    committed: Option<i64>,
+    /// The offset, and the entry that has it.
+    committed: Option<(i64, &'a TopicOffsets)>,
     member: Option<&'a MemberDescription>,
 }
 
 impl GroupPartition<'_> {
     /// Returns the offset about which the leader is asked. Without a commit, only the high watermark is of interest.
     fn position(&self) -> i64 {
-        self.committed.unwrap_or(i64::MAX)
+        self.committed.map_or(i64::MAX, |(offset, _)| offset)
     }
 }
 
@@ -94,11 +95,11 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let (coordinator, mut group) = describe(context, id).await?;
     group.members.sort_by(|a, b| member_list.order((&a.client_id, &a.member_id).cmp(&(&b.client_id, &b.member_id))));
     let assignments: Vec<Assignment> = group.members.iter().map(|member| visible_assignment(context, member)).collect();
-    let offsets = lag::committed_offsets(context, coordinator, &[id]).await.pop().map(|(_, offsets)| offsets);
+    let offsets = lag::committed_offsets(context, coordinator, vec![(group.group_type, id)]).await.pop();
     if offsets.is_none() {
         context.notice(Level::Warning, "The coordinator has not returned the group's committed offsets.");
     }
-    let offsets = offsets.unwrap_or_default();
+    let (_, offsets) = offsets.unwrap_or_default();
     let partitions = group_partitions(&offsets, &group.members, &assignments);
     let positions = positions(&partitions);
     let lags = lag::describe(context, &positions).await;
@@ -111,13 +112,13 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         PartitionRow {
             topic,
             index,
-            committed: partition.committed,
+            committed: partition.committed.map(|(offset, _)| offset),
             end: log.map(|log| log.high_watermark),
-            lag: partition
+            lag: partition.committed.map(|(offset, entry)| lags.of_partition(entry, index, offset)).unwrap_or_default(),
+            is_below_start: partition
                 .committed
-                .map(|offset| lags.of_partition(partition.topic, index, offset))
-                .unwrap_or_default(),
-            is_below_start: partition.committed.zip(log).is_some_and(|(offset, log)| offset < log.log_start_offset),
+                .zip(log)
+                .is_some_and(|((offset, _), log)| offset < log.log_start_offset),
             client_id: partition.member.map(|member| member.client_id.as_str()),
             host: partition.member.map(|member| member.client_host.as_str()),
         }
@@ -158,18 +159,18 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
 /// Finds the group in the brokers' lists. FindCoordinator would create `__consumer_offsets` in a new cluster.
 async fn describe(context: &PageContext, id: &str) -> Result<(BrokerId, GroupDescription), PageError> {
     let unavailable = || PageError::Unavailable("The group's coordinator is not available. Try again shortly.".into());
-    let Some((coordinator, _)) = list_groups(context).await.into_iter().find(|(_, group)| group.group_id == id) else {
+    let Some((coordinator, listed)) = list_groups(context).await.into_iter().find(|(_, group)| group.group_id == id)
+    else {
         let text = format!("The group {} does not exist, or you may not describe it.", clip(id, 120));
         return Err(if context.missing_brokers().is_empty() { PageError::NotFound(text) } else { unavailable() });
     };
-    let request = || std::iter::once((coordinator, vec![id.to_owned()]));
-    let (mut results, consumer) =
-        join(describe_classic(context, request()), describe_consumer(context, request())).await;
-    results.extend(consumer);
-    if let Some(found) = results.iter().position(|(_, group)| group.error == ErrorCode::None) {
-        return Ok(results.swap_remove(found));
+    // A group can change between these two types after it has been listed.
+    let types = BTreeSet::from([CLASSIC, CONSUMER, &listed.group_type]);
+    let mut results = describe_groups(context, types.into_iter().map(|group_type| (coordinator, group_type, id))).await;
+    if let Some(found) = results.iter().position(|group| group.error == ErrorCode::None) {
+        return Ok((coordinator, results.swap_remove(found)));
     }
-    let has = |error: ErrorCode| results.iter().any(|(_, group)| group.error == error);
+    let has = |error: ErrorCode| results.iter().any(|group| group.error == error);
     Err(if has(ErrorCode::GroupAuthorizationFailed) {
         PageError::Forbidden { operation: AclOperation::Describe, resource_type: ResourceType::Group, name: id.into() }
     } else if has(ErrorCode::TopicAuthorizationFailed) {
@@ -200,7 +201,7 @@ fn group_partitions<'a>(
     for entry in &offsets.0 {
         let topic = &entry.topic;
         for &(index, offset) in &entry.partitions {
-            let partition = GroupPartition { topic, committed: Some(offset), member: None };
+            let partition = GroupPartition { topic, committed: Some((offset, entry)), member: None };
             partitions.insert((topic.name.as_str(), index), partition);
         }
     }
@@ -216,9 +217,8 @@ fn group_partitions<'a>(
 }
 
 fn positions(partitions: &BTreeMap<(&str, i32), GroupPartition<'_>>) -> Vec<TopicOffsets> {
-    let of_partition = |((_, index), partition): (&(&str, i32), &GroupPartition<'_>)| TopicOffsets {
-        topic: partition.topic.clone(),
-        partitions: vec![(*index, partition.position())],
+    let of_partition = |((_, index), partition): (&(&str, i32), &GroupPartition<'_>)| {
+        TopicOffsets::new(partition.topic.clone(), vec![(*index, partition.position())])
     };
     partitions.iter().map(of_partition).collect()
 }

@@ -6,16 +6,15 @@ use sakia_admin::lag::Lag;
 use sakia_io::now;
 use sakia_metadata::acl::AclOperation;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::client::CONSUMER;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::list_groups::ListedGroup;
 use serde::Serialize;
 
 use super::topic::{TopicTabs, find_topic};
-use crate::groups::description::{describe_classic, describe_consumer};
+use crate::groups::description::describe_groups;
 use crate::groups::lag::{self, TopicLags};
 use crate::groups::list_groups;
-use crate::{ListQuery, Page, PageContext, PageError, Pagination, join};
+use crate::{ListQuery, Page, PageContext, PageError, Pagination};
 
 /// The number of a group's topics that a row names.
 const NAMED_TOPICS_MAX: usize = 2;
@@ -126,17 +125,8 @@ fn is_empty(group: &ListedGroup) -> bool {
 }
 
 async fn count_members(context: &PageContext, groups: &[Group]) -> BTreeMap<String, usize> {
-    let of_type = |is_consumer: bool| {
-        let mut by_coordinator: BTreeMap<BrokerId, Vec<String>> = BTreeMap::new();
-        for Group { coordinator, listed, may_describe, .. } in groups {
-            if !is_empty(listed) && (listed.group_type == CONSUMER) == is_consumer && *may_describe {
-                by_coordinator.entry(*coordinator).or_default().push(listed.group_id.clone());
-            }
-        }
-        by_coordinator.into_iter()
-    };
-    let (classic, consumer) =
-        join(describe_classic(context, of_type(false)), describe_consumer(context, of_type(true))).await;
-    let described = classic.into_iter().chain(consumer).filter(|(_, group)| group.error == ErrorCode::None);
-    described.map(|(_, group)| (group.group_id, group.members.len())).collect()
+    let active = groups.iter().filter(|group| !is_empty(&group.listed) && group.may_describe);
+    let active = active.map(|it| (it.coordinator, it.listed.group_type.as_str(), it.listed.group_id.as_str()));
+    let described = describe_groups(context, active).await.into_iter().filter(|group| group.error == ErrorCode::None);
+    described.map(|group| (group.group_id, group.members.len())).collect()
 }

@@ -20,13 +20,11 @@ pub(super) fn check(clusters: &mut Clusters, pattern: &NamePattern, findings: &m
     let unselected = groups.keys().filter(|name| !pattern.matches(name));
     let message = "The offsets of these groups are not copied";
     findings.add("unselected-groups", Risk::Differs, message, "Select them with --groups.", unselected);
-    let of_type =
-        |kind| groups.values().filter(move |it| it.group_type.eq_ignore_ascii_case(kind)).map(|it| &it.group_id);
-    let fix = "Keep their topics in the source, or change the applications to consumer groups.";
-    findings.add("share-groups", Risk::Differs, "Sakia does not have share groups", fix, of_type("share"));
-    let message = "Sakia does not have the streams protocol. The offsets of these groups are copied";
-    let fix = "Set group.protocol=classic in the applications.";
-    findings.add("streams-groups", Risk::Differs, message, fix, of_type("streams"));
+    let shared = groups.values().filter(|it| it.group_type.eq_ignore_ascii_case("share")).map(|it| &it.group_id);
+    let message =
+        "The progress of these share groups is not copied, so share.auto.offset.reset decides where they start";
+    let fix = "After the promotion, give them their start offsets with Kafka's kafka-share-groups.sh --reset-offsets.";
+    findings.add("share-groups", Risk::Differs, message, fix, shared);
 
     let subscriptions = clusters.source.on_any_broker(|client| list_resources(client, ResourceType::ClientMetrics));
     let message = "Sakia does not collect client metrics, so these subscriptions are not copied";

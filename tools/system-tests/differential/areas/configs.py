@@ -48,17 +48,23 @@ LOCAL_KEYS = (
     r"|controller\.(quorum\.voters|listener\.names)|broker\.session\.timeout\.ms"
 )
 OTHER_DEFAULTS = (
-    r"broker\.heartbeat\.interval\.ms|group\.(consumer\.)?max\.size|max\.connections|config\.providers"
+    r"broker\.heartbeat\.interval\.ms|group\.(consumer\.|streams\.)?max\.size|max\.connections"
+    r"|config\.providers|share\.coordinator\.state\.topic\.replication\.factor"
     r"|listener\.security\.protocol\.map|controller\.quorum\.bootstrap\.servers|follower\.fetch\.last\.tiered\.offset\.enable"
 )
-OMITTED = r"share|streams|errors\.deadletterqueue|consumer\.assignor"
+OMITTED = r"\w+\.assignor\.offload|streams\.(acceptable|num\.warmup|task\.offset)"
 CONFIGS = r"(results|topics)\.configs"
 ALTER, CODE = "IncrementalAlterConfigs", r"responses\.error_code"
 
 area.deliberate("unsupported-apis", "ApiVersions", "api_keys", kafka=PRESENT, sakia=ABSENT)
-area.deliberate("features", "ApiVersions", r"\w+_features", entry=r"^(share|streams)\.", sakia=ABSENT)
 area.deliberate("features", "ApiVersions", r"\w+_features", entry=r"^(kraft|sakia)\.", kafka=ABSENT)
-area.deliberate("features", "ApiVersions", "supported_features", entry=r"^(eligible|group|transaction)\.", kafka=ABSENT)
+area.deliberate(
+    "features",
+    "ApiVersions",
+    "supported_features",
+    entry=r"^(eligible|group|share|streams|transaction)\.",
+    kafka=ABSENT,
+)
 area.deliberate("features", "ApiVersions", r"supported_features\.min_version")
 area.deliberate(
     "additional-keys", "DescribeConfigs|CreateTopics", CONFIGS, entry=r"/(remote.wal|preferred|mirror)\.", kafka=ABSENT
@@ -68,13 +74,13 @@ area.deliberate("omitted-keys", "DescribeConfigs", CONFIGS, entry=rf"^4/1/|^32/\
 area.deliberate(
     "broker-defaults", "DescribeConfigs", CONFIGS + r"\..*", entry=f"^4/1/({LOCAL_KEYS}|{OTHER_DEFAULTS})(/|$)"
 )
+area.deliberate("omitted-keys", "DescribeConfigs", CONFIGS + r"\.synonyms", entry=r"/streams\.assignor\.name/")
 area.deliberate("loggers", "DescribeConfigs", CONFIGS + r"(\.value)?", entry="^8/1/")
 area.deliberate("throttle-documentation", "DescribeConfigs", CONFIGS + r"\.documentation", entry=r"\.throttled\.rate$")
 area.deliberate("restart-required", ALTER, CODE, case="alter_broker: listener", kafka=0, sakia=42)
 area.deliberate("restart-required", "DescribeConfigs", CONFIGS + r"\.read_only", entry=r"^4/1/(ssl|sasl)\.", sakia=True)
 area.deliberate("misspelled-keys", ALTER, CODE, case="alter_broker: misspelled", kafka=0, sakia=42)
 area.deliberate("client-metrics", f"DescribeConfigs|{ALTER}", r"\w+\.error_code", entry="^16/", kafka=0, sakia=42)
-area.deliberate("share-group-configs", ALTER, CODE, case="share group", kafka=0, sakia=40)
 area.deliberate("unknown-operation", ALTER, CODE, case="config_operation=", kafka=-1, sakia=42)
 area.deliberate("list-whitespace", "DescribeConfigs", r"overrides\..*", case="list_operations: 14 ", sakia="0:1")
 area.deliberate("empty-segments", ALTER, CODE, case=r"internal\.segment\.bytes='(-\d|0)'", kafka=0, sakia=40)

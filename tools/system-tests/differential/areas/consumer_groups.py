@@ -23,16 +23,16 @@ area.deliberate("regex-resolved-at-once", HEARTBEAT, "member_epoch", case="by re
 area.deliberate("static-member-rejoins", HEARTBEAT, ".*", case="static member joins again")
 
 
-def new_group(session):
+def new_group(session, *delays):
     """Returns a group ID whose assignments are not delayed, so that responses do not depend on timing."""
-    group_id, key = session.name("group"), "consumer.assignment.interval.ms"
+    group_id, keys = session.name("group"), list(delays or ["consumer.assignment.interval.ms"])
     resource = {"resource_type": 32, "resource_name": group_id}
-    change = {"resources": [{**resource, "configs": [{"name": key, "value": "0"}]}]}
+    change = {"resources": [{**resource, "configs": [{"name": key, "value": "0"} for key in keys]}]}
     session.prepare("IncrementalAlterConfigs", 1, change, until=has_no_errors)
     session.prepare(
         "DescribeConfigs",
         4,
-        {"resources": [{**resource, "configuration_keys": [key]}]},
+        {"resources": [{**resource, "configuration_keys": keys}]},
         until=lambda response: response["results"][0]["configs"][0]["value"] == "0",
     )
     return group_id

@@ -138,6 +138,32 @@ def add_group_cases():
     case("ConsumerGroupDescribe", {"group_ids": GROUPS, "include_authorized_operations": True})
 
 
+def add_share_and_streams_cases():
+    def member(resources, **fields):
+        topics = [{"topic_id": it["topic_id"], "partitions": [fields]} for it in by_name_or_id(resources)[:2]]
+        return {"group_id": GROUP, "member_id": "unknown", "share_session_epoch": 7, "topics": topics}
+
+    def state(resources):
+        return {"group_id": GROUP, "topics": [{"topic_id": UNKNOWN_ID, "partitions": [{}]}]}
+
+    heartbeat = {"group_id": GROUP, "member_id": "unknown", "member_epoch": 7}
+    for name in TOPICS[:2]:
+        case("ShareGroupHeartbeat", {**heartbeat, "subscribed_topic_names": [TOPICS[0], name]}, name)
+        topology = {"subtopologies": [{"subtopology_id": "0", "source_topics": [name]}]}
+        case("StreamsGroupHeartbeat", {**heartbeat, "topology": topology}, name)
+    for api in ("ShareGroupDescribe", "StreamsGroupDescribe"):
+        case(api, {"group_ids": GROUPS, "include_authorized_operations": True})
+    for api in ("ShareFetch", "ShareAcknowledge"):
+        case(api, member)
+    for verb in ("Initialize", "Read", "Write", "Delete"):
+        case(f"{verb}ShareGroupState", state)
+    case("ReadShareGroupStateSummary", state)
+    groups = [{"group_id": name, "topics": by_name("topic_name", partitions=[0])} for name in GROUPS[3:]]
+    case("DescribeShareGroupOffsets", {"groups": groups})
+    case("AlterShareGroupOffsets", {"group_id": GROUP, "topics": by_name("topic_name", partitions=[{}])})
+    case("DeleteShareGroupOffsets", {"group_id": GROUP, "topics": by_name("topic_name")})
+
+
 def add_offset_cases():
     def fetch(resources):
         groups = [{"group_id": name, "topics": by_name_or_id(resources, partition_indexes=[0])} for name in GROUPS[:2]]
@@ -227,6 +253,7 @@ def add_cluster_admin_cases():
 add_record_cases()
 add_metadata_cases()
 add_group_cases()
+add_share_and_streams_cases()
 add_offset_cases()
 add_transaction_cases()
 add_topic_admin_cases()

@@ -24,6 +24,24 @@ TOPIC = "name:str@-12 id:uuid@13-"
 ACL_FILTER = "type:i8=1 name:str? pattern:i8=1 principal:str? host:str? operation:i8=1 permission:i8=1"
 ACL_ENTRY = "principal:str host:str operation:i8 permission:i8"
 QUOTA_ENTITY = "entity:[type:str name:str?]"
+SHARE_TOPICS = "topics:[id:uuid partitions:[index:i32 acknowledgements:[first:i64 last:i64 types:[i8]]]]"
+# The current leader is a struct, which ends with the number of its tags.
+SHARE_LEADER = "leader:i32 leader_epoch:i32 leader_tags:i8"
+ENDPOINTS = "endpoints:[id:i32 host:str port:i32 rack:str?]"
+STATE_BATCHES = "batches:[first:i64 last:i64 state:i8 count:i16]"
+TASKS = "[subtopology:str partitions:[i32]]?"
+
+
+def _state_api(key, name, request, response=""):
+    """Defines an API of the share coordinator, given the fields of a partition that are its own."""
+    return (
+        key,
+        name,
+        0,
+        f"group:str topics:[id:uuid partitions:[index:i32 {request}]]",
+        f"topics:[id:uuid partitions:[index:i32 error:i16 message:str? {response}]]",
+    )
+
 
 # fmt: off
 _DEFINITIONS = [
@@ -238,12 +256,60 @@ _DEFINITIONS = [
      "throttle:i32 topics:[error:i16 name:str? id:uuid internal:bool partitions:[error:i16 index:i32 leader:i32"
      " leader_epoch:i32 replicas:[i32] isr:[i32] eligible:[i32]? last_known:[i32]? offline:[i32]] operations:i32]"
      " cursor:i8"),
+    # The tests' heartbeats get no assignment, and they describe no share group or streams group that exists.
+    (76, "ShareGroupHeartbeat", 0,
+     "group:str member:str epoch:i32 rack:str? topics:[str]?",
+     "throttle:i32 error:i16 message:str? member:str? epoch:i32 interval:i32 assignment:i8"),
+    (77, "ShareGroupDescribe", 0,
+     "groups:[str] operations:bool",
+     "throttle:i32 groups:[error:i16 message:str? group:str state:str epoch:i32 assignment_epoch:i32 assignor:str"
+     " members:[id:str] operations:i32]"),
+    (78, "ShareFetch", 0,
+     "group:str? member:str? epoch:i32 max_wait:i32 min_bytes:i32 max_bytes:i32 max_records:i32 batch_size:i32"
+     f" mode:i8@2- renew:bool@2- {SHARE_TOPICS} forgotten:[id:uuid partitions:[i32]]",
+     "throttle:i32 error:i16 message:str? lock:i32 topics:[id:uuid partitions:[index:i32 error:i16 message:str?"
+     f" acknowledge_error:i16 acknowledge_message:str? {SHARE_LEADER} records:bytes"
+     f" acquired:[first:i64 last:i64 count:i16]]] {ENDPOINTS}"),
+    (79, "ShareAcknowledge", 0,
+     f"group:str? member:str? epoch:i32 renew:bool@2- {SHARE_TOPICS}",
+     "throttle:i32 error:i16 message:str? lock:i32@2- topics:[id:uuid partitions:[index:i32 error:i16 message:str?"
+     f" {SHARE_LEADER}]] {ENDPOINTS}"),
     (80, "AddRaftVoter", 0,
      "cluster:str? timeout:i32=5000 id:i32 directory:uuid listeners:[name:str host:str port:u16] committed:bool@1-",
      "throttle:i32 error:i16 message:str?"),
     (81, "RemoveRaftVoter", 0,
      "cluster:str? id:i32 directory:uuid",
      "throttle:i32 error:i16 message:str?"),
+    _state_api(83, "InitializeShareGroupState", "state_epoch:i32 start:i64"),
+    _state_api(84, "ReadShareGroupState", "leader_epoch:i32", f"state_epoch:i32 start:i64 {STATE_BATCHES}"),
+    _state_api(85, "WriteShareGroupState",
+               f"state_epoch:i32 leader_epoch:i32 start:i64 complete:i32@1- {STATE_BATCHES}"),
+    _state_api(86, "DeleteShareGroupState", ""),
+    _state_api(87, "ReadShareGroupStateSummary", "leader_epoch:i32",
+               "state_epoch:i32 leader_epoch:i32 start:i64 complete:i32@1-"),
+    # The tests send neither a topology nor an endpoint, which are nullable structs.
+    (88, "StreamsGroupHeartbeat", 0,
+     "group:str member:str epoch:i32 endpoint_epoch:i32 instance:str? rack:str? rebalance:i32=-1 topology:i8=-1"
+     f" active:{TASKS} standby:{TASKS} warmup:{TASKS} process:str? endpoint:i8=-1 client_tags:[key:str value:str]?"
+     " offsets:[subtopology:str index:i32 offset:i64]? end_offsets:[subtopology:str index:i32 offset:i64]?"
+     " shutdown:bool",
+     "throttle:i32 error:i16 message:str? member:str epoch:i32 interval:i32 old_lag:i32@0 offset_interval:i32"
+     f" lag:i64@1- status:[code:i8 detail:str]? active:{TASKS} standby:{TASKS} warmup:{TASKS} describe:bool@1-"
+     " endpoint_epoch:i32 endpoints:[host:str]?"),
+    (89, "StreamsGroupDescribe", 0,
+     "groups:[str] operations:bool description:bool@1-",
+     "throttle:i32 groups:[error:i16 message:str? group:str state:str epoch:i32 assignment_epoch:i32 topology:i8"
+     " members:[id:str] operations:i32 description:i8@1- description_status:i8@1- assignor:str?@1-]"),
+    (90, "DescribeShareGroupOffsets", 0,
+     "groups:[group:str topics:[name:str partitions:[i32]]?]",
+     "throttle:i32 groups:[group:str topics:[name:str id:uuid partitions:[index:i32 start:i64 leader_epoch:i32"
+     " lag:i64@1- error:i16 message:str?]] error:i16 message:str?]"),
+    (91, "AlterShareGroupOffsets", 0,
+     "group:str topics:[name:str partitions:[index:i32 start:i64]]",
+     "throttle:i32 error:i16 message:str? topics:[name:str id:uuid partitions:[index:i32 error:i16 message:str?]]"),
+    (92, "DeleteShareGroupOffsets", 0,
+     "group:str topics:[name:str]",
+     "throttle:i32 error:i16 message:str? topics:[name:str id:uuid error:i16 message:str?]"),
 ]
 # fmt: on
 

@@ -10,6 +10,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "engine/replica/src/",
         &[
             "replica_fetcher",
+            "share_fetch",
             "coordinators",
             "fetch_session",
             "replica_manager",

@@ -11,8 +11,10 @@
 mod cluster;
 mod delegated;
 mod groups;
+mod modern_groups;
 mod offsets;
 mod records;
+mod share;
 mod topics;
 mod transactions;
 
@@ -164,7 +166,7 @@ pub(super) fn is_from_broker(context: &ApiContext, request: &Request) -> bool {
         // The replica ID is the first field in every version.
         ApiKey::ListOffsets => Reader::new(&request.body()).i32().is_ok_and(|replica_id| replica_id >= 0),
         ApiKey::DescribeLag => request.client_id.as_deref().is_some_and(|id| id.starts_with(LAG_CLIENT_ID_PREFIX)),
-        _ => false,
+        key => super::share::state::APIS.contains(&key),
     };
     is_broker_request
         && apply(context, request, |access| access.has_cluster_permission(AclOperation::ClusterAction)).unwrap_or(true)

@@ -21,6 +21,7 @@ use std::time::Duration;
 use sakia_io::{Instant, poll_started_at};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::produce_view::ProduceView;
+use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::ZoneRelation;
 use sakia_replica::fetch_session::ResponsePartition;
 use sakia_replica::partition::messages::ReplicationPath;
@@ -147,7 +148,20 @@ impl ClientMeter {
 
     /// Attributes the batches of a fetch response to their topics, before the response is encoded.
     pub(super) fn attribute_fetch(&self, zone: ZoneRelation, request: &Request, partitions: &[ResponsePartition]) {
-        self.traffic.record_fetched(zone, request, partitions);
+        if zone != ZoneRelation::Other {
+            return;
+        }
+        for entries in partitions.chunk_by(|one, next| one.topic == next.topic) {
+            let bytes = entries.iter().map(|entry| entry.data.record_bytes()).sum();
+            self.attribute_topic(zone, request, entries[0].topic.as_topic_ref(), bytes);
+        }
+    }
+
+    /// Attributes the batches of one topic in a response to it.
+    pub(super) fn attribute_topic(&self, zone: ZoneRelation, request: &Request, topic: TopicRef<'_>, bytes: usize) {
+        if zone == ZoneRelation::Other {
+            self.traffic.record_fetched(request, topic, bytes);
+        }
     }
 
     pub(super) fn complete_fetch(&self, connection: &ConnectionMeter, zone: ZoneRelation, response: &Response) {

@@ -23,7 +23,6 @@ use sakia_protocol::ids::{MetadataIndex, TopicId};
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::{CostCategory, ZoneRelation};
-use sakia_replica::fetch_session::ResponsePartition;
 use sakia_replica::metrics::client_series::{ClientFamilies, ClientSeriesTable, labels, per_client};
 use sakia_replica::metrics::cost::cross_zone_bytes;
 use sakia_replica::metrics::to_gauge_value;
@@ -241,14 +240,8 @@ impl ClientTraffic {
     }
 
     /// Attributes the batches of a fetch response if they cross zones.
-    pub(super) fn record_fetched(&self, zone: ZoneRelation, request: &Request, partitions: &[ResponsePartition]) {
-        if zone != ZoneRelation::Other {
-            return;
-        }
-        for entries in partitions.chunk_by(|one, next| one.topic == next.topic) {
-            let bytes = entries.iter().map(|entry| entry.data.record_bytes()).sum();
-            self.attribute(request, entries[0].topic.as_topic_ref(), bytes, |counts| &mut counts.fetched);
-        }
+    pub(super) fn record_fetched(&self, request: &Request, topic: TopicRef<'_>, bytes: usize) {
+        self.attribute(request, topic, bytes, |counts| &mut counts.fetched);
     }
 
     /// Attributes the batches of a producer that the bucket would throttle. `recommended_batch_bytes` is the

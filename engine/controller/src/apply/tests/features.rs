@@ -1,4 +1,4 @@
-//! Tests of the format level. Level 2 exists only in tests.
+//! Tests of the format level.
 
 use sakia_metadata::feature::FORMAT_FEATURE;
 

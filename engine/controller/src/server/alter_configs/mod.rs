@@ -220,7 +220,16 @@ fn plan(
         Some(ResourceType::Group) => {
             let current = image.group_configs(name).unwrap_or(&none);
             let changes = parse_changes(configs, current, other_keys, |_| None)?;
-            defaults.groups.consumer.validate_overrides(&apply_changes(current, &changes)).map_err(invalid_config)?;
+            // The bounds may have changed since the other overrides were accepted.
+            let is_kept = |(key, value): &(String, String)| current.get(key) == Some(value);
+            let (kept, changed): (Configs, Configs) = apply_changes(current, &changes).into_iter().partition(is_kept);
+            defaults.groups.defaults.with_overrides(&kept).validate_overrides(&changed).map_err(invalid_config)?;
+            // The previous release would reject every further change of the group.
+            let is_share_key = |key: &String| key.starts_with("share.") || key.starts_with("errors.");
+            if !image.has_share_and_streams_groups() && changed.keys().any(is_share_key) {
+                let message = "share groups are disabled until `sakia cluster features --finalize 2`";
+                return Err(ApiError::with_message(ErrorCode::InvalidConfig, message.to_owned()));
+            }
             Ok(SetConfigs { resource: ConfigResource::Group(name.clone()), changes })
         }
         Some(ResourceType::Broker) => {

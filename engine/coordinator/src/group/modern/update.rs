@@ -19,7 +19,7 @@ pub struct Rejection {
 }
 
 impl Rejection {
-    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 

@@ -33,7 +33,7 @@ impl StateDirectory {
     }
 
     /// Lists a topic unless it is listed already.
-    pub(super) fn add(&mut self, topic_id: TopicId, name: &str) -> &mut TopicState {
+    pub fn add(&mut self, topic_id: TopicId, name: &str) -> &mut TopicState {
         self.0.entry(topic_id).or_insert_with(|| TopicState { name: name.to_owned(), initialized: BTreeSet::new() })
     }
 

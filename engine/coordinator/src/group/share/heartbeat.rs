@@ -9,7 +9,7 @@ use sakia_protocol::messages::share_group_heartbeat::{
 
 use super::ShareGroup;
 use super::admin::{PendingChange, change_in_progress};
-use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
+use crate::group::limits::{MEMBER_METADATA_BYTES_MAX, SHARE_MEMBER_ID_BYTES_MAX};
 use crate::group::modern::heartbeat::{ClientIdentity, Heartbeat, JOIN_EPOCH, LEAVE_EPOCH, blank_id_problem};
 use crate::group::modern::member::MemberMetadata;
 use crate::group::modern::update::{GroupUpdate, Rejection};
@@ -27,7 +27,7 @@ pub fn validate_heartbeat(request: &ShareGroupHeartbeatRequest) -> Result<(), Re
         "SubscribedTopicNames must be set in first request."
     } else if request.member_epoch < LEAVE_EPOCH {
         "MemberEpoch is invalid."
-    } else if request.member_id.len() > CONSUMER_ID_BYTES_MAX {
+    } else if request.member_id.len() > SHARE_MEMBER_ID_BYTES_MAX {
         "MemberId is too long."
     } else if names.iter().map(|name| name.len() + 1).sum::<usize>() > MEMBER_METADATA_BYTES_MAX {
         "SubscribedTopicNames is too large. Subscribe to fewer topics."

@@ -44,10 +44,16 @@ pub struct Share;
 
 pub(crate) type ShareGroup = ModernGroup<Share>;
 
+/// Returns the records of an empty group whose share-partitions have state of `epoch`.
+pub fn restored_group(group_id: &str, epoch: i32, directory: StateDirectory) -> [GroupRecord; 2] {
+    let records = [ModernRecord::GroupEpoch(Some((epoch, 0))), ModernRecord::State(Some(directory))];
+    records.map(|record| Share::group_record(group_id.to_owned(), record))
+}
+
 /// What a share group has besides its epochs and members.
 #[derive(Clone, Debug, Default)]
 pub struct ShareGroupState {
-    directory: StateDirectory,
+    pub(super) directory: StateDirectory,
     /// The group has at most one change in progress at the share coordinators, so that no two can overtake each other.
     pending: Option<PendingChange>,
     /// The hash of the partitions that can be assigned, and of their leaders' racks if any member has a rack.

@@ -1,5 +1,6 @@
 //! The statuses with which a successful heartbeat tells a member about a condition of its group.
 
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::streams_group_heartbeat::Status;
 
 use super::{StreamsConfig, StreamsDetails, StreamsGroup};
@@ -65,6 +66,17 @@ pub(super) fn statuses(
         statuses.push(status(MISSING_CLIENT_TAGS, detail));
     }
     statuses
+}
+
+/// Adds the internal topics that the broker has failed to create to the status that names the missing ones.
+pub fn report_creation_failures(statuses: &mut [Status], results: &[(String, ErrorCode)]) {
+    let failed = results.iter().filter(|(_, error)| *error != ErrorCode::None);
+    let failures: Vec<String> = failed.map(|(topic, error)| format!("{topic} ({})", error.name())).collect();
+    let missing = statuses.iter_mut().find(|status| status.status_code == MISSING_INTERNAL_TOPICS);
+    if let Some(status) = missing.filter(|_| !failures.is_empty()) {
+        let failures: Vec<&str> = failures.iter().map(String::as_str).collect();
+        status.status_detail = format!("{}; Creation failed: {}.", status.status_detail, list(&failures, "topics"));
+    }
 }
 
 pub(super) fn status(status_code: i8, status_detail: String) -> Status {

@@ -22,7 +22,7 @@ const SHORT_ID_BYTES_MAX: usize = 255;
 /// The maximum estimated memory for the client tags of a member.
 const CLIENT_TAGS_BYTES_MAX: usize = 16 << 10;
 
-/// The topics that Kafka does not allow in a topology.
+/// The topics that Kafka does not allow in a topology. Sakia's other internal topics are not among them.
 const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
 /// Checks the fields of a request, which a broker does before it looks for the coordinator.

@@ -275,7 +275,7 @@ fn malformed_heartbeats_are_rejected() {
     assert_eq!(validate_heartbeat(&joining("a")), Ok(()));
     for request in [
         joining(" "),
-        joining(&"m".repeat(5000)),
+        joining(&"m".repeat(37)),
         heartbeat("a", 0),
         heartbeat("a", -2),
         ShareGroupHeartbeatRequest { group_id: String::new(), ..joining("a") },

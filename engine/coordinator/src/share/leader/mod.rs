@@ -104,8 +104,9 @@ impl ShareGroupLeader {
         self.sessions.len()
     }
 
-    pub fn has_session(&self, member_id: &str) -> bool {
-        self.sessions.get(member_id).is_some()
+    /// Returns whether a request would add a session, rather than use or replace one.
+    pub fn would_open_session(&self, request: &ShareRequest) -> bool {
+        request.session_epoch == OPEN_EPOCH && self.sessions.get(&request.member_id).is_none()
     }
 
     /// Returns whether the leader has no state and waits for no result, so that the host can drop it.
@@ -272,12 +273,15 @@ impl ShareGroupLeader {
         }
     }
 
-    /// Completes a [`LeaderCommand::WriteDeadLetters`], which the host retries for as long as it can succeed.
-    pub fn finish_dead_letters(&mut self, id: LoadId, letters: &[DeadLetters]) {
+    /// Completes a [`LeaderCommand::WriteDeadLetters`], which the host retries for as long as it can succeed. `letters`
+    /// is `None` if the host has stopped because another broker leads the partition.
+    pub fn finish_dead_letters(&mut self, id: LoadId, letters: Option<&[DeadLetters]>) {
         self.unfinished -= 1;
-        if let Some(loaded) = self.slots.change_loaded(id) {
-            loaded.finish_dead_letters();
-            loaded.records.archive(letters);
+        let Some(loaded) = self.slots.change_loaded(id) else { return };
+        loaded.finish_dead_letters();
+        match letters {
+            Some(letters) => loaded.records.archive(letters),
+            None => self.unload(id.partition, ErrorCode::NotLeaderOrFollower),
         }
     }
 

@@ -232,7 +232,7 @@ impl Harness {
                 self.leader.finish_write(id, result.map(drop));
             }
             LeaderCommand::WriteDeadLetters(id, letters) => {
-                self.leader.finish_dead_letters(id, &letters);
+                self.leader.finish_dead_letters(id, Some(&letters));
                 self.dead_letters.extend(letters.into_iter().map(|letters| (id.partition.partition.get(), letters)));
             }
         }
