@@ -86,17 +86,23 @@ impl ForwardedClient {
         if !apis.contains(&header.api_key) {
             return Err(ErrorCode::InvalidRequest);
         }
-        Ok(Request {
+        let mut request = Request {
             api_key: header.api_key,
             api_version: header.api_version,
             correlation_id: header.correlation_id,
             client_id: header.client_id.as_deref().map(Rc::from),
             body_start: reader.position(),
             frame: frame.clone(),
-            peer: SocketAddr::new(self.address, 0),
-            principal: Rc::new(self.principal),
             ..outer
-        })
+        };
+        self.assume(&mut request);
+        Ok(request)
+    }
+
+    /// Makes `request` one of this client.
+    pub fn assume(self, request: &mut Request) {
+        request.peer = SocketAddr::new(self.address, 0);
+        request.principal = Rc::new(self.principal);
     }
 
     /// Returns the client that an envelope names.

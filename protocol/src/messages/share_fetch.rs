@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use crate::api::{ApiKey, Request};
-use crate::codec::{Decode, Encode, Reader, WireError, Writer};
+use crate::codec::{Decode, Encode, Reader, Tagged, WireError, Writer};
 use crate::ids::Uuid;
 
 /// The ShareFetch request.
@@ -43,6 +43,18 @@ pub struct ShareFetchRequest {
     pub topics: Vec<FetchTopic>,
     /// Present in all versions.
     pub forgotten_topics_data: Vec<ForgottenTopic>,
+    /// Sakia extension: the relay that sends the request in the name of a client.
+    ///
+    /// Present from version 2, tagged field 23080.
+    pub relay_id: i32,
+    /// Sakia extension: that client's principal, as in an Envelope request.
+    ///
+    /// Present from version 2, nullable, tagged field 23081.
+    pub client_principal: Option<Bytes>,
+    /// Sakia extension: that client's address.
+    ///
+    /// Present from version 2, tagged field 23082.
+    pub client_host_address: Bytes,
 }
 
 impl Default for ShareFetchRequest {
@@ -60,6 +72,9 @@ impl Default for ShareFetchRequest {
             is_renew_ack: false,
             topics: Vec::new(),
             forgotten_topics_data: Vec::new(),
+            relay_id: -1,
+            client_principal: None,
+            client_host_address: Bytes::new(),
         }
     }
 }
@@ -67,7 +82,7 @@ impl Default for ShareFetchRequest {
 impl Decode for ShareFetchRequest {
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError> {
         r.set_form(ApiKey::ShareFetch.form(version)?);
-        let out = Self {
+        let mut out = Self {
             group_id: r.nullable_string()?,
             member_id: r.nullable_string()?,
             share_session_epoch: r.i32()?,
@@ -80,8 +95,19 @@ impl Decode for ShareFetchRequest {
             is_renew_ack: if version >= 2 { r.bool()? } else { false },
             topics: r.array(version)?,
             forgotten_topics_data: r.array(version)?,
+            relay_id: -1,
+            client_principal: None,
+            client_host_address: Bytes::new(),
         };
-        r.skip_tagged()?;
+        r.tagged(|tag, r| {
+            match tag {
+                23080 if version >= 2 => out.relay_id = r.i32()?,
+                23081 if version >= 2 => out.client_principal = r.nullable_bytes()?,
+                23082 if version >= 2 => out.client_host_address = r.bytes()?,
+                _ => return Ok(Tagged::Unknown),
+            }
+            Ok(Tagged::Known)
+        })?;
         Ok(out)
     }
 }
@@ -103,7 +129,21 @@ impl Encode for ShareFetchRequest {
         }
         w.array(&self.topics, version)?;
         w.array(&self.forgotten_topics_data, version)?;
-        w.no_tagged();
+        w.tagged(|tags| {
+            if version >= 2 && self.relay_id != -1 {
+                tags.field(23080, |w| {
+                    w.i32(self.relay_id);
+                    Ok(())
+                })?;
+            }
+            if version >= 2 && self.client_principal.is_some() {
+                tags.field(23081, |w| w.nullable_bytes(self.client_principal.as_deref()))?;
+            }
+            if version >= 2 && self.client_host_address != Bytes::new() {
+                tags.field(23082, |w| w.bytes(&self.client_host_address))?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 }

@@ -8,6 +8,8 @@ from differential.schemas import with_defaults
 I16_MAX, I32_MAX, I64_MAX = 2**15 - 1, 2**31 - 1, 2**63 - 1
 ZERO_ID, METADATA_TOPIC_ID, UNKNOWN_ID = bytes(16), bytes(15) + b"\1", b"\x7f" * 16
 UNKNOWN_PARTITION = 1000
+# The fields with this tag or a higher one are Sakia's own, which only its nodes send.
+FIRST_EXTENSION_TAG = 23000
 
 # Each entry maps a label to a value, or to a function of the original value and a name that was never used before.
 UNKNOWN_NAME = {"unknown": lambda _, name: name}
@@ -115,7 +117,7 @@ def _changes(name, kind, path):
 
 def _vary_struct(fields, values, version, path):
     for field in fields:
-        if version not in field.versions or field.name.startswith("sakia_"):
+        if version not in field.versions or (field.tag or 0) >= FIRST_EXTENSION_TAG:
             continue
         here, value = (*path, field.name), values[field.name]
         if field.kind == "array":

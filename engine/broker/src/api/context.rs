@@ -13,6 +13,7 @@ use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_network::response_memory::ResponseMemory;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_replica::coordinators::group::GroupRuntime;
+use sakia_replica::coordinators::lag_client::LagClient;
 use sakia_replica::coordinators::share::{ShareRuntime, ShareStateClient};
 use sakia_replica::coordinators::transaction::{TransactionClient, TransactionRuntime};
 use sakia_replica::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
@@ -37,6 +38,7 @@ pub struct ShareServices {
     pub coordinators: Rc<ShareRuntime>,
     pub state: Rc<ShareStateClient>,
     pub leaders: Rc<ShareFetchManager>,
+    pub lags: Rc<LagClient>,
 }
 
 /// The services and state available to a request handler. There is one context per shard.

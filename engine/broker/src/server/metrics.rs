@@ -7,6 +7,7 @@ use sakia_replica::cluster::placement::PlacementMetrics;
 use sakia_replica::cluster::stores::StoreHealthMetrics;
 use sakia_replica::coordinators::lag::GroupLagMetrics;
 use sakia_replica::coordinators::metrics::CoordinatorMetrics;
+use sakia_replica::metrics::cost::CostMetrics;
 use sakia_replica::metrics::replication_control_bytes_out;
 use sakia_replica::shard::metrics::ReplicaMetrics;
 use sakia_replica::share_fetch::ShareMetrics;
@@ -26,6 +27,7 @@ declare_metrics! {
         pub(super) coordinators: CoordinatorMetrics,
         pub(super) fetcher_sent_bytes: Counter => replication_control_bytes_out,
         pub(super) group_lag: GroupLagMetrics,
+        pub(super) control_bytes: Counter => |registry| CostMetrics::new(registry).control_bytes,
         pub(super) log_dirs: LogDirMetrics,
         pub placement: PlacementMetrics,
         pub remote_wal: Arc<RemoteWalMetrics> => |registry| Arc::new(RemoteWalMetrics::new(registry)),

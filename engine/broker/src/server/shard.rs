@@ -24,6 +24,7 @@ use sakia_network::response_memory::ResponseMemory;
 use sakia_remote::cost::PricedStore;
 use sakia_replica::coordinators::group::{GroupHost, GroupRuntime};
 use sakia_replica::coordinators::lag::GroupLagMonitor;
+use sakia_replica::coordinators::lag_client::LagClient;
 use sakia_replica::coordinators::share::{ShareHost, ShareRuntime, ShareStateClient};
 use sakia_replica::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use sakia_replica::metrics::cost::ReplicationCosts;
@@ -257,7 +258,8 @@ impl Shard {
         spawn(TaskPriority::Background, self.shares.coordinators.clone().run_cleanup_loop()).detach();
         spawn(TaskPriority::Background, self.transactions.clone().run_eviction_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
-        let lag_monitor = GroupLagMonitor::new(self.groups.clone(), self.metrics.group_lag.clone());
+        let lag_monitor =
+            GroupLagMonitor::new(self.groups.clone(), self.shares.lags.clone(), self.metrics.group_lag.clone());
         spawn(TaskPriority::Background, lag_monitor.run()).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
@@ -438,7 +440,7 @@ fn share_services(
     let coordinators =
         Rc::new(ShareRuntime::new(host, replicas.clone(), start.mailboxes.to_shards(ShardMessage::ShareState)));
     replicas.add_listener(&coordinators);
-    let state = Rc::new(ShareStateClient::new(coordinators.clone(), &start.metrics.group_lag));
+    let state = Rc::new(ShareStateClient::new(coordinators.clone()));
     let leaders = Rc::new(ShareFetchManager::new(
         replicas.clone(),
         state.clone(),
@@ -447,7 +449,8 @@ fn share_services(
         (start.coordinator_memory.clone(), response_memory),
         start.metrics.share_groups.clone(),
     ));
-    ShareServices { coordinators, state, leaders }
+    let lags = Rc::new(LagClient::new(replicas.clone(), start.metrics.control_bytes.clone()));
+    ShareServices { coordinators, state, leaders, lags }
 }
 
 fn acceptor_config(start: &ShardStart, replicas: Rc<ReplicaManager>) -> AcceptorConfig {

@@ -1,7 +1,7 @@
 //! Waits for the first of two futures to complete. They are polled in a fixed order, which keeps simulations
 //! deterministic.
 
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
 
@@ -25,4 +25,14 @@ pub async fn either<L: Future, R: Future>(left: L, right: R) -> Either<L::Output
         right.as_mut().poll(cx).map(Either::Right)
     })
     .await
+}
+
+/// Returns the output of `main`, and runs `side` until then. `side` is dropped if it has not finished.
+pub async fn alongside<T>(main: impl Future<Output = T>, side: impl Future<Output = ()>) -> T {
+    let side = async {
+        side.await;
+        pending().await
+    };
+    let (Either::Left(output) | Either::Right(output)) = either(main, side).await;
+    output
 }

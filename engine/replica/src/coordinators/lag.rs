@@ -10,29 +10,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, maybe_yield, now, sleep, spawn};
-use sakia_metrics::{Counter, Description, Gauges, LABEL_BYTES_MAX, Unit, declare_metrics, label_value, metric};
-use sakia_network::peer::PeerClient;
-use sakia_protocol::codec::Decode;
-use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicId, TopicIdPartition};
-use sakia_protocol::messages::describe_lag::{DescribeLagRequest, LagOffset, OffsetLag};
-use sakia_remote::cost::ZoneRelation;
-use tracing::debug;
-use usize_cast::FromUsize;
+use sakia_io::{maybe_yield, now, sleep};
+use sakia_metrics::{Description, Gauges, LABEL_BYTES_MAX, Unit, declare_metrics, label_value, metric};
+use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
+use sakia_protocol::messages::describe_lag::OffsetLag;
 
 use super::group::GroupRuntime;
+use super::lag_client::{LagClient, Position, offsets_behind};
 use super::step::OperationCost;
-use crate::metrics::cost::CostMetrics;
 use crate::metrics::{summed_over_shards, to_gauge_value};
 use crate::pacing::pace;
 use crate::partition::lag::UNDATED_OFFSETS_MAX;
-use crate::replica_manager::{PeerPool, ReplicaManager};
 
 /// The names of all lag metrics begin with this.
 pub const LAG_METRICS_PREFIX: &str = "sakia_group_lag_";
-
-/// The client ID of a monitor begins with this, which distinguishes its requests from those of clients.
-pub const LAG_CLIENT_ID_PREFIX: &str = "sakia-lag-";
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -45,14 +36,6 @@ const SAMPLED_OFFSETS_MAX: usize = 50_000;
 
 /// The number of distinct high watermarks that are kept per partition. They cover at least eight minutes.
 const HIGH_WATERMARKS_MAX: usize = 17;
-
-/// The approximate size of a request and its response without any offsets.
-const HEADER_BYTES: usize = 45;
-
-/// The number of offsets in one request, which is small enough for a shard to encode and decode without yielding.
-const OFFSETS_PER_REQUEST: usize = 1_000;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 const fn per_group_and_topic(name: &'static str) -> Description {
     metric(name).labels(&["group", "topic"]).series_max(usize::MAX)
@@ -71,8 +54,6 @@ declare_metrics! {
         /// Pairs of a group and a topic that have no lag series, because 1,000 others on their shard are further
         /// behind, or because the shard has more than 50,000 committed offsets.
         omitted: Gauges = summed_over_shards("sakia_group_lag_omitted_series"),
-        /// Counts the requests to leaders in other zones, and their responses.
-        cross_zone_bytes: Counter => |registry| CostMetrics::new(registry).control_bytes,
     }
 }
 
@@ -86,9 +67,6 @@ struct TopicOffsets {
     /// The records above these offsets that a share group has completed.
     completed: i64,
 }
-
-/// A partition and an offset in it.
-type Position = (TopicIdPartition, i64);
 
 /// The order is that of urgency: by age, and then by the number of offsets.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -133,7 +111,7 @@ impl Sample {
     /// A record's timestamp can be much older than its append. The age is therefore at most `since_append_ms`, and it
     /// does not rise faster than time passes.
     fn update(self, committed: i64, described: &OffsetLag, elapsed_ms: i64, since_append_ms: Option<i64>) -> Self {
-        let offsets = described.high_watermark.saturating_sub(committed.max(described.log_start_offset)).max(0);
+        let offsets = offsets_behind(committed, described);
         let (age_ms, is_age_known) = if offsets == 0 {
             (0, true)
         } else if described.lag_ms < 0 {
@@ -171,6 +149,7 @@ impl HighWatermarks {
 /// Measures and publishes the lag of one shard's groups.
 pub struct GroupLagMonitor {
     groups: Rc<GroupRuntime>,
+    leaders: Rc<LagClient>,
     metrics: GroupLagMetrics,
     /// At most [`SAMPLED_OFFSETS_MAX`] entries.
     samples: BTreeMap<Position, Sample>,
@@ -183,9 +162,10 @@ pub struct GroupLagMonitor {
 }
 
 impl GroupLagMonitor {
-    pub fn new(groups: Rc<GroupRuntime>, metrics: GroupLagMetrics) -> Self {
+    pub fn new(groups: Rc<GroupRuntime>, leaders: Rc<LagClient>, metrics: GroupLagMetrics) -> Self {
         Self {
             groups,
+            leaders,
             metrics,
             samples: BTreeMap::new(),
             high_watermarks: BTreeMap::new(),
@@ -237,13 +217,15 @@ impl GroupLagMonitor {
         (topics, omitted)
     }
 
-    /// Gives the partitions of a share group their start offsets, and removes those for which none is known.
+    /// Gives the partitions of a share group their start offsets, and removes those that have none yet. If a share
+    /// coordinator does not respond, it removes them all, because the sum of the others is not the group's lag.
     async fn read_start_offsets(&self, topic_id: TopicId, offsets: &mut TopicOffsets) {
         let keys: Vec<TopicIdPartition> = offsets.positions(topic_id).map(|(key, _)| key).collect();
         let reports = self.groups.host.share_state.describe(&offsets.names[0], &keys, &|| false).await;
         offsets.partitions.clear();
+        let Ok(reports) = reports.into_iter().collect::<Result<Vec<_>, _>>() else { return };
         for (key, report) in keys.into_iter().zip(reports) {
-            let Ok(Some(report)) = report else { continue };
+            let Some(report) = report else { continue };
             offsets.partitions.extend(report.snapshot.state.start_offset.map(|start| (key.partition, start.get())));
             offsets.completed = offsets.completed.saturating_add(to_gauge_value(report.complete_count));
         }
@@ -254,7 +236,7 @@ impl GroupLagMonitor {
         let now_ms = to_gauge_value(now().as_duration().as_millis());
         let elapsed_ms = now_ms - std::mem::replace(&mut self.sampled_at_ms, now_ms);
         let queries = positions_of(topics).map(|position| self.query_for(position));
-        let responses = self.groups.host.share_state.lags.query(queries).await;
+        let responses = self.leaders.query(queries).await;
         let mut samples = BTreeMap::new();
         let mut high_watermarks = BTreeMap::new();
         for (count, position) in positions_of(topics).enumerate() {
@@ -373,76 +355,6 @@ impl Snapshot {
         }
         Self { omitted: pairs - topics.len(), topics }
     }
-}
-
-/// Asks the leaders of partitions how far offsets are behind.
-pub(super) struct LagClient {
-    replicas: Rc<ReplicaManager>,
-    peers: PeerPool,
-    cross_zone_bytes: Counter,
-}
-
-impl LagClient {
-    pub(super) fn new(replicas: Rc<ReplicaManager>, metrics: &GroupLagMetrics) -> Self {
-        let peers =
-            PeerPool::new(format!("{LAG_CLIENT_ID_PREFIX}{}", replicas.config.node_id), TaskPriority::Background);
-        Self { replicas, peers, cross_zone_bytes: metrics.cross_zone_bytes.clone() }
-    }
-
-    /// Returns the descriptions of the positions whose leaders have responded.
-    pub(super) async fn query(&self, positions: impl Iterator<Item = Position>) -> BTreeMap<Position, OffsetLag> {
-        let replicas = &self.replicas;
-        let mut by_leader: BTreeMap<BrokerId, BTreeSet<Position>> = BTreeMap::new();
-        for (count, position) in positions.enumerate() {
-            if let Some((leader, _)) = replicas.metadata().leader_of(&position.0) {
-                by_leader.entry(leader).or_default().insert(position);
-            }
-            pace(count).await;
-        }
-        let mut queries = Vec::new();
-        for (leader, positions) in by_leader {
-            let Some(client) = self.peers.client(replicas, leader) else { continue };
-            let is_cross_zone = replicas.metadata().zone_of(leader) == ZoneRelation::Other;
-            let traffic = is_cross_zone.then(|| self.cross_zone_bytes.clone());
-            queries.push(spawn(TaskPriority::Background, query_leader(client, positions, traffic)));
-        }
-        let mut responses = BTreeMap::new();
-        for query in queries {
-            for (count, (position, described)) in query.await.into_iter().enumerate() {
-                responses.insert(position, described);
-                pace(count).await;
-            }
-        }
-        responses
-    }
-}
-
-/// Sends one request at a time, and stops at the first that fails. Adds the bytes of both directions to `traffic`.
-async fn query_leader(
-    client: Rc<PeerClient>,
-    positions: BTreeSet<Position>,
-    traffic: Option<Counter>,
-) -> Vec<(Position, OffsetLag)> {
-    let to_wire =
-        |&(key, offset): &Position| LagOffset { topic_id: key.topic_id, partition_index: key.partition.get(), offset };
-    let mut lags = Vec::new();
-    let mut positions = positions.into_iter();
-    while positions.len() > 0 {
-        let chunk: Vec<_> = positions.by_ref().take(OFFSETS_PER_REQUEST).collect();
-        let request = DescribeLagRequest { offsets: chunk.iter().map(to_wire).collect() };
-        let response = match client.call(&request, 0, REQUEST_TIMEOUT).await {
-            Ok(response) => response,
-            Err(error) => {
-                debug!(%error, "failed to query a leader for the lag of groups");
-                break;
-            }
-        };
-        if let Some(traffic) = &traffic {
-            traffic.add(u64::from_usize(HEADER_BYTES + chunk.len() * (LagOffset::SIZE_MIN + OffsetLag::SIZE_MIN)));
-        }
-        lags.extend(chunk.into_iter().zip(response.lags).filter(|(_, described)| described.high_watermark >= 0));
-    }
-    lags
 }
 
 #[cfg(test)]

@@ -3,10 +3,12 @@
 //! The coordinators are state machines in [`sakia_coordinator`] that perform no I/O. `runtime` loads them, passes
 //! requests and timer events to them and applies the effects that they return. It is generic over a
 //! `CoordinatorHost`, which has what is specific to one kind of coordinator. A `step` is one call to a coordinator, and
-//! runs on the shard or on the blocking pool. `lag` publishes how far the groups are behind.
+//! runs on the shard or on the blocking pool. `lag` publishes how far the groups are behind, which it asks the
+//! leaders with the `lag_client`.
 
 pub mod group;
 pub mod lag;
+pub mod lag_client;
 mod loading;
 pub mod metrics;
 mod runtime;

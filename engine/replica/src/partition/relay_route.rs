@@ -12,7 +12,7 @@ use sakia_config::{BrokerConfig, TopicConfig};
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_metadata::relay::{has_listener, is_relay, relays, zone_of};
-use sakia_protocol::ids::{BrokerId, MetadataIndex};
+use sakia_protocol::ids::{BrokerId, MetadataIndex, TopicIdPartition};
 
 /// How long after the start of a leader epoch even idempotent producers must take the route of their zone. The
 /// rejection is what makes a running producer find a new relay before its metadata expires.
@@ -21,6 +21,12 @@ const REDIRECT_PERIOD: Duration = Duration::from_secs(5);
 /// Returns whether the clients of a topic use relays.
 pub fn uses_relays(broker: &BrokerConfig, topic: &str, config: &TopicConfig) -> bool {
     config.wal_relay && config.wal_ack == WalAck::Replica && broker.wal.enabled && !is_internal(topic)
+}
+
+/// Returns the leader of a partition of a topic that uses relays, if `broker` is the relay of its zone.
+pub fn remote_leader(image: &Image, key: &TopicIdPartition, broker: BrokerId) -> Option<BrokerId> {
+    let partition = image.partition(key)?;
+    partition.leader.filter(|leader| is_relay(image, partition, broker) && image.is_live(*leader))
 }
 
 /// The origin of a relayed request.

@@ -42,7 +42,9 @@ enum Failure {
 
 impl From<ErrorCode> for Failure {
     fn from(error: ErrorCode) -> Self {
-        if error.is_retriable() { Self::Unavailable(error) } else { Self::Rejected(error.name().to_owned()) }
+        // This broker has built the batch, so it can only have been corrupted on its way.
+        let is_transient = error.is_retriable() || error == ErrorCode::CorruptMessage;
+        if is_transient { Self::Unavailable(error) } else { Self::Rejected(error.name().to_owned()) }
     }
 }
 

@@ -15,7 +15,7 @@ use sakia_coordinator::group::metadata::ClientPrincipal;
 use sakia_coordinator::share::leader::{DeliveryConfig, LeaderCommand, ShareGroupLeader, ShareResponse};
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
-use sakia_io::{OneshotSender, TaskPriority, maybe_yield, now, spawn, timeout};
+use sakia_io::{OneshotSender, TaskPriority, maybe_yield, now, oneshot, spawn, timeout};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metrics::Counter;
@@ -26,13 +26,15 @@ use sakia_security::authorizer::{Authorizer, Requester};
 use usize_cast::IntoUsize;
 
 use super::reads::LogReader;
-use super::{ShareCall, ShareFetchManager, ShareReply, dead_letters, state};
+use super::relay::{RelayedMember, RelayedRequest, Upstreams};
+use super::{ShareCall, ShareFetchManager, ShareOrigin, ShareReply, dead_letters, state};
 use crate::replica_manager::ReplicaManager;
 
 pub(super) struct LedGroup {
     pub(super) id: String,
     pub(super) manager: Rc<ShareFetchManager>,
     pub(super) reader: LogReader,
+    pub(super) upstreams: Upstreams,
     leader: RefCell<ShareGroupLeader>,
     config: RefCell<Rc<ShareGroupConfig>>,
     /// The metadata from which `config` was read.
@@ -51,6 +53,7 @@ impl LedGroup {
         let group = Rc::new(Self {
             id,
             reader: LogReader::default(),
+            upstreams: Upstreams::default(),
             leader: RefCell::new(ShareGroupLeader::new(delivery_config(&config), manager.memory.clone())),
             config: RefCell::new(Rc::new(config)),
             config_index: Cell::new(manager.replicas.metadata().index()),
@@ -79,20 +82,25 @@ impl LedGroup {
     }
 
     /// Reports an event to the leader.
-    pub(super) fn update(&self, event: impl FnOnce(&mut ShareGroupLeader)) {
+    pub(super) fn update<T>(&self, event: impl FnOnce(&mut ShareGroupLeader) -> T) -> T {
         let mut leader = self.leader.borrow_mut();
         let sessions = leader.session_count();
-        event(&mut leader);
+        let result = event(&mut leader);
         self.manager.sessions.replace(sessions, leader.session_count());
         self.changed.notify();
+        result
     }
 
-    pub(super) fn handle(&self, call: ShareCall, reply: OneshotSender<ShareReply>) {
-        let ShareCall { request, principal, remote_client, .. } = call;
+    pub(super) fn on_connection_closed(&self, connection_id: u64) {
+        self.update(|leader| leader.on_connection_closed(connection_id));
+        self.upstreams.close_orphans(&self.leader.borrow());
+    }
+
+    pub(super) fn handle(self: &Rc<Self>, call: ShareCall, reply: OneshotSender<ShareReply>) {
+        let ShareCall { request, principal, remote_client, origin, .. } = call;
         let lock_duration = self.config().lock_duration.duration();
         let replicas = &self.manager.replicas;
-        let is_full = || self.manager.sessions.get() >= replicas.config.shares.max_sessions;
-        if self.leader.borrow().would_open_session(&request) && is_full() {
+        if self.leader.borrow().would_open_session(&request) && self.manager.is_full() {
             self.manager.metrics.session_limit.record_reached();
             let _ = reply.send(ShareReply { response: Err(ErrorCode::ShareSessionLimitReached), lock_duration });
             return;
@@ -102,10 +110,42 @@ impl LedGroup {
         }
         self.last_ticket.update(|last| last + 1);
         let ticket = Ticket(self.last_ticket.get());
-        self.replies.borrow_mut().insert(ticket, reply);
+        let member = match origin {
+            ShareOrigin::Direct => None,
+            ShareOrigin::SameZone(client) => Some(RelayedMember::of(&request, client)),
+            ShareOrigin::Relay(interrupted) => {
+                let group = self.clone();
+                detach(async move {
+                    interrupted.await;
+                    group.update(|leader| leader.end_wait(ticket, now().as_duration()));
+                });
+                None
+            }
+        };
+        let may_close_session = request.session_epoch < 0;
         let access = ReadAccess::new(replicas, principal.as_ref());
         let resolve = |key: &TopicIdPartition| replicas.with_image(|image| access.resolve(image, key));
-        self.update(|leader| leader.handle(ticket, request, &resolve, now().as_duration()));
+        let foreign = self.update(|leader| leader.handle(ticket, request, &resolve, now().as_duration()));
+        let reply = match member.and_then(|member| RelayedRequest::plan(self, ticket, &member, foreign)) {
+            Some(relayed) => self.relay(relayed, reply),
+            None => reply,
+        };
+        self.replies.borrow_mut().insert(ticket, reply);
+        if may_close_session {
+            self.upstreams.close_orphans(&self.leader.borrow());
+        }
+    }
+
+    /// Starts to relay a request. Returns the sender for the local part of its reply.
+    fn relay(self: &Rc<Self>, request: RelayedRequest, reply: OneshotSender<ShareReply>) -> OneshotSender<ShareReply> {
+        let (local_reply, local) = oneshot();
+        let group = self.clone();
+        detach(async move {
+            if let Some(merged) = request.complete(&group, local).await {
+                let _ = reply.send(merged);
+            }
+        });
+        local_reply
     }
 
     async fn run(self: Rc<Self>) {

@@ -2,13 +2,16 @@
 //!
 //! A group has one [`sakia_coordinator::share::leader::ShareGroupLeader`] per broker, on the shard that its ID hashes
 //! to. `group` runs it and carries out its commands: it `reads` the logs, loads and stores the `state`, and writes
-//! `dead_letters`. A group exists here only while it has sessions or unfinished work.
+//! `dead_letters`. A group exists here only while it has sessions or unfinished work. A `relay` also forwards requests
+//! to other leaders, with each of which it has an `upstream` session.
 
 mod dead_letters;
 mod group;
 mod metrics;
 mod reads;
+mod relay;
 mod state;
+mod upstream;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,6 +37,7 @@ use crate::replica_manager::messages::ReplicaMessage;
 use crate::replica_manager::{PeerPool, ReplicaManager};
 
 pub use metrics::ShareMetrics;
+pub use relay::RelayedClient;
 
 /// A member's request, and who has sent it.
 pub struct ShareCall {
@@ -43,6 +47,16 @@ pub struct ShareCall {
     pub principal: Option<ClientPrincipal>,
     /// The client to which reads from tiered storage are charged. `None` without tiered storage.
     pub remote_client: Option<Arc<RemoteClient>>,
+    pub origin: ShareOrigin,
+}
+
+pub enum ShareOrigin {
+    /// A member that has no relay in this broker's zone.
+    Direct,
+    /// A member in this broker's zone, which may take it for the leader of partitions that it only relays.
+    SameZone(RelayedClient),
+    /// A relay. The receiver completes when the fetch must stop waiting, because another leader has returned records.
+    Relay(OneshotReceiver<()>),
 }
 
 pub struct ShareReply {
@@ -100,7 +114,7 @@ pub struct ShareFetchManager {
     memory: StateBudget,
     response_memory: Rc<ResponseMemory>,
     metrics: ShareMetrics,
-    /// The bytes that members have received since the partitions' shards were last told.
+    /// The delivered bytes that have not been added to the metrics of their partitions yet.
     delivered_bytes: RefCell<BTreeMap<TopicIdPartition, usize>>,
     dead_letter_peers: PeerPool,
     dead_letter_log: LogRateLimiter,
@@ -168,11 +182,15 @@ impl ShareFetchManager {
         group.handle(call, reply);
     }
 
+    fn is_full(&self) -> bool {
+        self.sessions.get() >= self.replicas.config.shares.max_sessions
+    }
+
     async fn watch_connection(self: Rc<Self>, connection_id: u64, closed: OneshotReceiver<()>) {
         closed.await;
         let groups: Vec<_> = self.groups.borrow().values().cloned().collect();
         for group in groups {
-            group.update(|leader| leader.on_connection_closed(connection_id));
+            group.on_connection_closed(connection_id);
             maybe_yield().await;
         }
     }

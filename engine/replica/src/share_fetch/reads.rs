@@ -31,6 +31,9 @@ const ROUND_BYTES_MAX: usize = 16 << 20;
 /// A round waits until the shard has this much response memory for it.
 const ROUND_BYTES_MIN: usize = 256 << 10;
 
+/// The longest wait for that memory, during which no fetch can end. The round then reads one batch on each shard.
+const MEMORY_WAIT_MAX: Duration = Duration::from_millis(500);
+
 /// The size of a read for which there is no estimate.
 pub(super) const DEFAULT_READ_BYTES: usize = 2 << 20;
 
@@ -142,7 +145,9 @@ impl LogReader {
             waiter: waiter.cloned(),
         };
         // The records then pass to the responses, which account for them.
-        let memory = manager.response_memory.semaphore.acquire(ROUND_BYTES_MAX, ROUND_BYTES_MIN).await;
+        let semaphore = &manager.response_memory.semaphore;
+        let memory = timeout(MEMORY_WAIT_MAX, semaphore.acquire(ROUND_BYTES_MAX, ROUND_BYTES_MIN)).await;
+        let memory = memory.unwrap_or_else(|_| semaphore.empty_permit());
         manager.replicas.read_on_shards(reads, memory.amount(), request).await
     }
 

@@ -37,7 +37,6 @@ use sakia_io::{
 };
 use sakia_log::producers::is_at_or_after;
 use sakia_metadata::image::TopicImage;
-use sakia_metadata::relay::is_relay;
 use sakia_metrics::{Counter, Counters, Gauges, declare_metrics, metric};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::BatchProducer;
@@ -152,11 +151,7 @@ impl Relay {
 
     /// Returns the leader of a partition of a topic that uses relays, if this broker is the relay of its zone.
     pub fn remote_leader(&self, key: &TopicIdPartition) -> Option<BrokerId> {
-        self.replicas.with_image(|image| {
-            let partition = image.partition(key)?;
-            let is_relay = is_relay(image, partition, self.replicas.config.node_id);
-            partition.leader.filter(|leader| is_relay && image.is_live(*leader))
-        })
+        self.replicas.with_image(|image| relay_route::remote_leader(image, key, self.replicas.config.node_id))
     }
 
     /// Returns the stamp for a request that this broker has just read.

@@ -180,6 +180,7 @@ def offsets(session, version):
     # Kafka retries an unknown partition for longer than the test waits.
     values = {"groups.topics.partitions": [-1]}
     session.vary("one partition", OFFSETS, version, {"groups": [{"group_id": group_id, "topics": topics}]}, values)
+    describe_offsets(session, "all topics of an unknown group", session.name("group"))
 
 
 @area.scenario(RESET)

@@ -31,7 +31,7 @@ use sakia_network::handler_memory::{ELEMENT_BYTES, INLINE_ELEMENTS_MAX};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::{Decode, Reader, WireError, decode_leading};
-use sakia_replica::coordinators::lag::LAG_CLIENT_ID_PREFIX;
+use sakia_replica::coordinators::lag_client::LAG_CLIENT_ID_PREFIX;
 use sakia_security::authorizer::OperationSet;
 
 use super::errors::ErrorCodes;

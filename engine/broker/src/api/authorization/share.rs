@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use sakia_coordinator::share::StateApi;
 use sakia_metadata::acl::AclOperation::{ClusterAction, Delete, Describe, Read};
-use sakia_metadata::acl::ResourceType::{Group, Topic};
+use sakia_metadata::acl::CLUSTER_NAME;
+use sakia_metadata::acl::ResourceType::{Cluster, Group, Topic};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicId;
 use sakia_protocol::messages::alter_share_group_offsets::{
@@ -46,8 +47,13 @@ impl Rule for ShareFetchRequest {
     type Denied = ();
 
     fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), ShareFetchResponse> {
-        authorize_member(access, self.group_id.as_deref(), self.topics.iter().map(|topic| topic.topic_id))
-            .map_err(|error_code| ShareFetchResponse { error_code, ..Default::default() })
+        let result = if self.relay_id >= 0 {
+            // The sender acts as any client that it names. It has checked that the client may read the group.
+            access.require(ClusterAction, Cluster, CLUSTER_NAME)
+        } else {
+            authorize_member(access, self.group_id.as_deref(), self.topics.iter().map(|topic| topic.topic_id))
+        };
+        result.map_err(|error_code| ShareFetchResponse { error_code, ..Default::default() })
     }
 }
 
@@ -112,7 +118,7 @@ impl Rule for DescribeShareGroupOffsetsRequest {
         Ok((groups, topics_by_group))
     }
 
-    /// The topics of a request for all topics are filtered here.
+    /// A request for all topics names none, so the response loses those that its sender may not describe.
     fn complete(
         (groups, mut topics_by_group): Self::Denied,
         response: &mut DescribeShareGroupOffsetsResponse,

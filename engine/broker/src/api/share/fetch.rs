@@ -2,6 +2,8 @@
 //!
 //! The handler limits what a fetch may acquire by the client's quota and the response memory, because records cannot be
 //! left out of a response once they are locked. The response refers to the log's own buffers.
+//!
+//! A relay's request is handled like one of the client that it names, except that the relay applies the quotas.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,11 +13,14 @@ use sakia_coordinator::group::metadata::GroupType;
 use sakia_coordinator::group::modern::Rejection;
 use sakia_coordinator::share::WirePartition;
 use sakia_coordinator::share::leader::{AcquiredRange, FetchParams, PartitionResponse};
-use sakia_io::{now, sleep_until};
+use sakia_io::sync::select::alongside;
+use sakia_io::{now, oneshot, sleep_until};
 use sakia_network::connection::{LocalFuture, Request, Response, SendPriority};
+use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::response_memory::ResponsePermit;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
+use sakia_protocol::messages::envelope::EnvelopeRequest;
 use sakia_protocol::messages::share_acknowledge::{self, ShareAcknowledgeRequest, ShareAcknowledgeResponse};
 use sakia_protocol::messages::share_fetch::{
     AcquiredRecords, LeaderIdAndEpoch, NodeEndpoint, PartitionData, ShareFetchRequest, ShareFetchResponse,
@@ -23,8 +28,9 @@ use sakia_protocol::messages::share_fetch::{
 };
 use sakia_protocol::share_fetch_response::encode_share_fetch_response;
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_remote::cost::ZoneRelation;
 use sakia_replica::pacing::pace;
-use sakia_replica::share_fetch::{ShareCall, ShareReply};
+use sakia_replica::share_fetch::{RelayedClient, ShareCall, ShareOrigin, ShareReply};
 
 use super::fetch_request::ParsedRequest;
 use crate::api::authorization::admit;
@@ -40,10 +46,18 @@ pub(in crate::api) fn start(
     state: ConnectionState,
 ) -> LocalFuture<Response> {
     Box::pin(async move {
-        let zone = context.zones.resolve(&state.zone, &request, "").relation;
+        let mut zone = context.zones.resolve(&state.zone, &request, "").relation;
         context.meter.begin_fetch(&state.meter, zone, &request);
         let response = match admit::<ShareFetchRequest>(&context, &mut request).await {
-            Ok((body, _)) => {
+            Ok((mut body, _)) => {
+                if let Some(relay) = BrokerId::from_wire(body.relay_id) {
+                    let Ok(client) = take_relayed_client(&mut body) else {
+                        return Response::Close("a relayed ShareFetch request names no valid client".to_owned());
+                    };
+                    client.assume(&mut request);
+                    request.stats.mark_inter_broker();
+                    zone = context.replicas.metadata().zone_of(relay);
+                }
                 let (body, records, throttle) = fetch(&context, &request, body, &state).await;
                 let mut sizes = records.iter().map(|batches| batches.iter().map(Bytes::len).sum::<usize>());
                 for topic in &body.responses {
@@ -59,6 +73,14 @@ pub(in crate::api) fn start(
     })
 }
 
+fn take_relayed_client(body: &mut ShareFetchRequest) -> Result<ForwardedClient, ErrorCode> {
+    ForwardedClient::from_envelope(&EnvelopeRequest {
+        request_data: Bytes::new(),
+        request_principal: body.client_principal.take(),
+        client_host_address: std::mem::take(&mut body.client_host_address),
+    })
+}
+
 /// Returns the response, the batches of its partitions, and the quota to charge them to.
 async fn fetch(
     context: &ApiContext,
@@ -69,6 +91,7 @@ async fn fetch(
     let connection_id = request.connection_id;
     let mut parsed = request.run_sized(move || ParsedRequest::of_fetch(body, connection_id)).await;
     let limited_client = state.throttle.limited_client(&context.quotas, &context.replicas, request);
+    let limited_client = limited_client.filter(|_| !request.stats.is_inter_broker());
     let mut throttle = limited_client.and_then(|client| FetchThrottle::new(&state.throttle, client));
     let mut throttle_time_ms = 0;
     if let Some(params) = parsed.as_mut().ok().and_then(|parsed| parsed.request.fetch.as_mut()) {
@@ -84,7 +107,8 @@ async fn fetch(
     (ShareFetchResponse { throttle_time_ms, ..response }, records, throttle)
 }
 
-/// Lowers the size of a fetch to what may be sent now. It gets one batch in any case, and holds no memory as it waits.
+/// Lowers the size of a fetch to what this shard may send now, so that unsent responses slow the deliveries down. The
+/// fetch gets one batch in any case, and holds no memory as it waits. Its group's shard bounds the reads themselves.
 async fn limit_bytes(context: &ApiContext, request: &Request, fetch: &mut FetchParams, quota: Option<&FetchThrottle>) {
     let deadline = now() + fetch.max_wait;
     let allowed_bytes = quota.map_or(usize::MAX, FetchThrottle::bytes_max).min(context.config.max_fetch_bytes);
@@ -169,13 +193,26 @@ async fn call_leader(
     let deadline = now() + share_request.fetch.as_ref().map_or(Duration::ZERO, |fetch| fetch.max_wait);
     // Clients choose how long a fetch waits, so it must not keep handler memory from other requests.
     request.shrink_memory(0);
+    let (interrupter, origin) = if request.stats.is_inter_broker() {
+        let (interrupter, interrupted) = oneshot();
+        (Some(interrupter), ShareOrigin::Relay(interrupted))
+    } else {
+        (None, member_origin(context, request, state))
+    };
     let call = ShareCall {
         group_id,
         request: share_request,
         principal: client_principal(context, request),
         remote_client: context.remote_client(&state.throttle, request),
+        origin,
     };
-    match request.wait_for(context.shares.leaders.call(&state.share, call)).await {
+    let interrupt = async {
+        if interrupter.is_some() {
+            request.next_request_arrived.wait().await;
+            drop(interrupter);
+        }
+    };
+    match request.wait_for(alongside(context.shares.leaders.call(&state.share, call), interrupt)).await {
         Some(ShareReply { response: Ok(partitions), lock_duration }) => {
             let valid = partitions.into_iter().map(|(key, it)| ((key.topic_id, key.partition.get()), it));
             let unknown =
@@ -194,6 +231,14 @@ async fn call_leader(
         }
         None => failure(ErrorCode::ShareSessionNotFound, None),
     }
+}
+
+fn member_origin(context: &ApiContext, request: &Request, state: &ConnectionState) -> ShareOrigin {
+    if !context.config.wal.enabled || context.zones.resolve(&state.zone, request, "").relation != ZoneRelation::Same {
+        return ShareOrigin::Direct;
+    }
+    let client_id = request.client_id.as_deref().unwrap_or_default().to_owned();
+    ShareOrigin::SameZone(RelayedClient { identity: ForwardedClient::of(request), client_id })
 }
 
 async fn build_response(

@@ -109,8 +109,8 @@ async fn describe_topics(
 ) -> Result<Vec<DescribedTopic>, ErrorCode> {
     let listing = GroupRequestBody::ShareTopics { group_id: group_id.clone() };
     let directory = match call_modern_group(context, request, listing).await {
-        // As in Kafka, a group that does not exist has no offsets for the partitions that a request names.
-        GroupResponse::ShareTopics(Err(ErrorCode::GroupIdNotFound)) if topics.is_some() => Default::default(),
+        // As in Kafka, a group that does not exist has no offsets.
+        GroupResponse::ShareTopics(Err(ErrorCode::GroupIdNotFound)) => Default::default(),
         GroupResponse::ShareTopics(directory) => directory?,
         other => unreachable!("unexpected response to the listing of a share group's topics: {other:?}"),
     };
@@ -131,7 +131,7 @@ async fn describe_topics(
         keys.extend(resolve_topic(context, TopicRef::Name(name)).and_then(|topic| resolve_partition(&topic, *index)));
         pace(position).await;
     }
-    let progress = request.wait_for(context.shares.state.progress(&group_id, keys)).await;
+    let progress = request.wait_for(context.shares.state.progress(&context.shares.lags, &group_id, keys)).await;
     let mut described = Vec::with_capacity(requested.len());
     for (topic_name, indexes) in requested {
         let topic = resolve_topic(context, TopicRef::Name(&topic_name)).ok();

@@ -44,7 +44,7 @@ pub struct Share;
 
 pub(crate) type ShareGroup = ModernGroup<Share>;
 
-/// Returns the records of an empty group whose share-partitions have state of `epoch`.
+/// Returns the records that restore a group without members. `epoch` is the state epoch of its share-partitions.
 pub fn restored_group(group_id: &str, epoch: i32, directory: StateDirectory) -> [GroupRecord; 2] {
     let records = [ModernRecord::GroupEpoch(Some((epoch, 0))), ModernRecord::State(Some(directory))];
     records.map(|record| Share::group_record(group_id.to_owned(), record))

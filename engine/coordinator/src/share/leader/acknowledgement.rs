@@ -7,15 +7,16 @@ use sakia_protocol::ids::Offset;
 
 use crate::share::state::{count_offsets, offset_after, offset_range};
 
+/// The discriminants are the codes in requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AcknowledgeType {
     /// The offset has no record that the application can see.
-    Gap,
-    Accept,
-    Release,
-    Reject,
+    Gap = 0,
+    Accept = 1,
+    Release = 2,
+    Reject = 3,
     /// The member needs more time, and keeps its lock (KIP-1222).
-    Renew,
+    Renew = 4,
 }
 
 /// Adjacent offsets that a member acknowledges in the same way.

@@ -37,6 +37,15 @@ pub struct FetchParams {
     pub max_wait: Duration,
 }
 
+/// The part of a request that is rejected only because other brokers lead its partitions. A relay forwards it.
+#[derive(Debug, Default)]
+pub struct ForeignPartitions {
+    pub fetched: Vec<TopicIdPartition>,
+    pub acknowledgements: BTreeMap<TopicIdPartition, Vec<Acknowledgement>>,
+    /// Whether the request also fetches from a partition that this broker leads.
+    pub has_local_fetch: bool,
+}
+
 /// The partitions about which there is something to report, or the error of the session. The response that opens a
 /// session has all of its partitions.
 pub type ShareResponse = Result<BTreeMap<TopicIdPartition, PartitionResponse>, ErrorCode>;

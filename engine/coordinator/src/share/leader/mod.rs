@@ -42,8 +42,8 @@ use crate::memory::{StateBudget, StateCharge};
 pub use acknowledgement::{AcknowledgeType, Acknowledgement, parse_acknowledgements};
 pub use cursor::BatchCursor;
 pub use messages::{
-    FetchParams, LeaderCommand, LoadId, LoadedState, LogReadRequest, LogReadResult, PartitionResponse, ShareRequest,
-    ShareResponse,
+    FetchParams, ForeignPartitions, LeaderCommand, LoadId, LoadedState, LogReadRequest, LogReadResult,
+    PartitionResponse, ShareRequest, ShareResponse,
 };
 pub use partition::{AcquiredRange, AcquiredRecords, DeadLetters, DeliveryConfig, FetchBudget};
 
@@ -104,9 +104,13 @@ impl ShareGroupLeader {
         self.sessions.len()
     }
 
+    pub fn has_session(&self, member_id: &str) -> bool {
+        self.sessions.get(member_id).is_some()
+    }
+
     /// Returns whether a request would add a session, rather than use or replace one.
     pub fn would_open_session(&self, request: &ShareRequest) -> bool {
-        request.session_epoch == OPEN_EPOCH && self.sessions.get(&request.member_id).is_none()
+        request.session_epoch == OPEN_EPOCH && !self.has_session(&request.member_id)
     }
 
     /// Returns whether the leader has no state and waits for no result, so that the host can drop it.
@@ -115,16 +119,24 @@ impl ShareGroupLeader {
     }
 
     /// Handles a request. Tickets must ascend.
-    pub fn handle(&mut self, ticket: Ticket, request: ShareRequest, resolve: Resolve<'_>, now: Duration) {
+    pub fn handle(
+        &mut self,
+        ticket: Ticket,
+        request: ShareRequest,
+        resolve: Resolve<'_>,
+        now: Duration,
+    ) -> ForeignPartitions {
+        let mut foreign = ForeignPartitions::default();
         if let Err(error) = self.admit(&request, resolve) {
             self.commands.push(LeaderCommand::Respond(ticket, Err(error)));
-            return;
+            return foreign;
         }
         let (session, change) = self.sessions.advance(&request);
         let holder = session.holder;
         let fetch = request.fetch.filter(|_| request.session_epoch != CLOSE_EPOCH);
         let mut partitions = Vec::new();
-        if fetch.is_some() {
+        if let Some(fetch) = &fetch {
+            session.turns += usize::from(fetch.budget.records > 0);
             partitions = session.rotated_partitions();
             // A member waits for one fetch at a time. It has given up an earlier one.
             session.fetch.replace(ticket).into_iter().for_each(|earlier| self.requests.end_fetch(earlier));
@@ -134,8 +146,14 @@ impl ShareGroupLeader {
 
         let mut pending = PendingRequest::new(holder, request.connection_id);
         for (partition, acknowledgements) in request.acknowledgements {
-            let result = resolve(&partition)
-                .and_then(|epoch| self.acknowledge(ticket, holder, (partition, epoch), &acknowledgements?, now));
+            let result = match (resolve(&partition), acknowledgements) {
+                (Ok(epoch), Ok(parsed)) => self.acknowledge(ticket, holder, (partition, epoch), &parsed, now),
+                (Err(error @ ErrorCode::NotLeaderOrFollower), Ok(parsed)) => {
+                    foreign.acknowledgements.insert(partition, parsed);
+                    Err(error)
+                }
+                (Ok(_) | Err(ErrorCode::NotLeaderOrFollower), Err(error)) | (Err(error), _) => Err(error),
+            };
             pending.unstored += usize::from(result == Ok(true));
             pending.partition(partition).acknowledge_error = result.err();
         }
@@ -145,8 +163,12 @@ impl ShareGroupLeader {
                 if error.is_some() || request.session_epoch == OPEN_EPOCH {
                     pending.partition(*partition).fetch_error = error;
                 }
+                if error == Some(ErrorCode::NotLeaderOrFollower) {
+                    foreign.fetched.push(*partition);
+                }
                 error.is_none()
             });
+            foreign.has_local_fetch = !partitions.is_empty();
             let acquirer = Acquirer { holder, budget, acquired_bytes: 0 };
             pending.fetch = Some(WaitingFetch { acquirer, partitions, min_bytes, deadline: now + max_wait });
         }
@@ -154,6 +176,21 @@ impl ShareGroupLeader {
         if request.session_epoch == CLOSE_EPOCH {
             self.close_session(&request.member_id);
         }
+        foreign
+    }
+
+    /// Replaces the limits of a fetch that has just been handled.
+    pub fn limit_fetch(&mut self, ticket: Ticket, limits: &FetchParams, now: Duration) {
+        self.requests.change_fetch(ticket, |fetch| {
+            fetch.acquirer.budget = limits.budget;
+            fetch.min_bytes = limits.min_bytes;
+            fetch.deadline = now + limits.max_wait;
+        });
+    }
+
+    /// Makes a fetch return the records that it can get without waiting for further ones.
+    pub fn end_wait(&mut self, ticket: Ticket, now: Duration) {
+        self.requests.change_fetch(ticket, |fetch| fetch.deadline = fetch.deadline.min(now));
     }
 
     fn admit(&self, request: &ShareRequest, resolve: Resolve<'_>) -> Result<(), ErrorCode> {

@@ -77,6 +77,11 @@ pub struct AcquiredRecords {
 }
 
 impl AcquiredRecords {
+    /// Wraps what another broker has acquired.
+    pub fn relayed(ranges: Vec<AcquiredRange>, batches: Bytes) -> Self {
+        Self { ranges, batches: vec![batches], batches_end: None }
+    }
+
     /// Returns whether a later read from this offset would keep the ranges and the batches in ascending order.
     pub(super) fn is_before(&self, offset: Offset) -> bool {
         self.batches_end <= Some(offset)

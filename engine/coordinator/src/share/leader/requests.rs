@@ -106,6 +106,15 @@ impl PendingRequests {
         }
     }
 
+    pub(super) fn change_fetch(&mut self, ticket: Ticket, change: impl FnOnce(&mut WaitingFetch)) {
+        let Some(request) = self.requests.get_mut(&ticket) else { return };
+        if let Some(fetch) = &mut request.fetch {
+            change(fetch);
+        }
+        request.fetch.take_if(|fetch| fetch.is_complete());
+        self.changed.push(ticket);
+    }
+
     /// Ends the fetches up to `last` whose deadline has passed.
     pub(super) fn expire_fetches(&mut self, last: Ticket, now: Duration) {
         for (ticket, request) in self.requests.range_mut(..=last) {

@@ -31,13 +31,15 @@ pub(super) struct Session {
     pub(super) partitions: BTreeSet<TopicIdPartition>,
     /// The latest fetch, which may still be waiting.
     pub(super) fetch: Option<Ticket>,
+    /// The number of fetches that could acquire records.
+    pub(super) turns: usize,
 }
 
 impl Session {
-    /// Returns the partitions in an order that changes with each request, so that a busy one cannot starve the others.
+    /// Returns the partitions in an order that changes with each turn, so that a busy one cannot starve the others.
     pub(super) fn rotated_partitions(&self) -> Vec<TopicIdPartition> {
         let mut partitions: Vec<_> = self.partitions.iter().copied().collect();
-        let first = usize::try_from(self.next_epoch).unwrap_or(0).checked_rem(partitions.len());
+        let first = self.turns.checked_rem(partitions.len());
         partitions.rotate_left(first.unwrap_or(0));
         partitions
     }
@@ -102,7 +104,14 @@ impl Sessions {
             self.last_holder += 1;
             self.bytes += SESSION_BYTES + request.member_id.len();
             let holder = Holder(self.last_holder);
-            Session { holder, connection_id: 0, next_epoch: OPEN_EPOCH, partitions: BTreeSet::new(), fetch: None }
+            Session {
+                holder,
+                connection_id: 0,
+                next_epoch: OPEN_EPOCH,
+                partitions: BTreeSet::new(),
+                fetch: None,
+                turns: 0,
+            }
         });
         session.next_epoch = request.session_epoch.checked_add(1).unwrap_or(1);
         let mut change = SessionChange::default();

@@ -24,7 +24,7 @@ use tracing::{debug, warn};
 
 use super::ShareRuntime;
 use crate::cluster::messages::ControlMessage;
-use crate::coordinators::lag::{GroupLagMetrics, LagClient};
+use crate::coordinators::lag_client::{LagClient, offsets_behind};
 use crate::coordinators::{CoordinatorRequest, coordinator_partition};
 use crate::metrics::to_gauge_value;
 use crate::replica_manager::PeerPool;
@@ -52,16 +52,14 @@ pub struct ShareProgress {
 pub struct ShareStateClient {
     coordinators: Rc<ShareRuntime>,
     peers: PeerPool,
-    pub(in crate::coordinators) lags: LagClient,
     failure_log: LogRateLimiter,
 }
 
 impl ShareStateClient {
-    pub fn new(coordinators: Rc<ShareRuntime>, lag_metrics: &GroupLagMetrics) -> Self {
+    pub fn new(coordinators: Rc<ShareRuntime>) -> Self {
         let client_id = format!("sakia-share-state-{}", coordinators.replicas.config.node_id);
         let peers = PeerPool::new(client_id, TaskPriority::Foreground);
-        let lags = LagClient::new(coordinators.replicas.clone(), lag_metrics);
-        Self { coordinators, peers, lags, failure_log: LogRateLimiter::default() }
+        Self { coordinators, peers, failure_log: LogRateLimiter::default() }
     }
 
     /// Carries out an operation.
@@ -102,6 +100,7 @@ impl ShareStateClient {
     /// Returns the start offset and the lag of each share-partition that has state.
     pub async fn progress(
         &self,
+        leaders: &LagClient,
         group_id: &str,
         partitions: BTreeSet<TopicIdPartition>,
     ) -> BTreeMap<TopicIdPartition, Result<Option<ShareProgress>, ErrorCode>> {
@@ -109,14 +108,13 @@ impl ShareStateClient {
         let deadline = now() + RETRY_TIME;
         let reports = self.describe(group_id, &partitions, &|| now() < deadline).await;
         // The leader describes an offset beyond the end of its log without a read.
-        let ends = self.lags.query(partitions.iter().map(|key| (*key, i64::MAX))).await;
+        let ends = leaders.query(partitions.iter().map(|key| (*key, i64::MAX))).await;
         let mut progress = BTreeMap::new();
         for (key, result) in partitions.into_iter().zip(reports) {
             let of_report = |StateReport { snapshot, complete_count }| {
                 let start_offset = snapshot.state.start_offset;
                 let lag = start_offset.zip(ends.get(&(key, i64::MAX))).map(|(start_offset, end)| {
-                    let unfinished = end.high_watermark - start_offset.get().max(end.log_start_offset);
-                    unfinished.saturating_sub(to_gauge_value(complete_count)).max(0)
+                    offsets_behind(start_offset.get(), end).saturating_sub(to_gauge_value(complete_count)).max(0)
                 });
                 ShareProgress { start_offset, leader_epoch: snapshot.leader_epoch, lag }
             };
@@ -190,7 +188,7 @@ impl ShareStateClient {
         }
     }
 
-    /// Makes one attempt, and creates the topic if it does not exist.
+    /// Makes one attempt. If `__share_group_state` does not exist, it asks for its creation and fails.
     async fn send(&self, request: &StateRequest) -> StateResult {
         let replicas = &self.coordinators.replicas;
         let name = request.key.to_string();
