@@ -33,6 +33,9 @@ pub enum Check {
     RequestsPerObject,
     Pause,
     PauseAfterFault,
+    Redelivery,
+    QueueDrained,
+    TaskMoved,
 }
 
 enum Evidence {
@@ -64,6 +67,10 @@ const ROWS: &[(&str, Evidence)] = &[
     ("I14 requests per object (R26)", Evidence::Check(Check::RequestsPerObject)),
     ("I14 pause", Evidence::Check(Check::Pause)),
     ("I14 pause after a fault", Evidence::Check(Check::PauseAfterFault)),
+    ("I15 record delivered again", Evidence::Check(Check::Redelivery)),
+    ("I15 queue drained", Evidence::Check(Check::QueueDrained)),
+    ("I15 dead letter", Evidence::Metric("sakia_share_dead_letters_total")),
+    ("I16 task changed its owner", Evidence::Check(Check::TaskMoved)),
     ("R1 journal replayed", Evidence::Log("replayed the journal")),
     ("R2 broker fenced", Evidence::Log("broker session expired")),
     ("R3 torn log", Evidence::Log("found invalid data after the last valid batch")),

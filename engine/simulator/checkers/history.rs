@@ -26,6 +26,7 @@ use crate::checkers::lost_records::LostRecords;
 use crate::checkers::pause_checker::PauseChecker;
 use crate::checkers::prefix_checker::PrefixChecker;
 use crate::checkers::progress_checker::ProgressChecker;
+use crate::checkers::share_checker::ShareChecker;
 use crate::checkers::txn_checker::TxnHistory;
 use crate::checkers::wal_checker::WalChecker;
 
@@ -134,6 +135,7 @@ pub struct History {
     pub pause_checker: RefCell<Option<PauseChecker>>,
     /// Tracks the progress of clients after the last fault.
     pub progress_checker: ProgressChecker,
+    pub share_checker: ShareChecker,
 }
 
 impl History {

@@ -11,6 +11,7 @@
 //! | `request_checker` | A broker sends only a few store requests per object. |
 //! | `checks` | After all faults are healed, no record is lost, duplicated or reordered. |
 //! | `txn_checker` | Transactions are atomic and end, and aborted ones are never read. |
+//! | `share_checker` | A share group gives a record to one member at a time, and until one has accepted it. |
 //! | `compaction_checker` | Compaction keeps the last record of each key, and removes the others. |
 //! | `backup_checker` | So does the backup of a compacted log. |
 //!
@@ -28,5 +29,6 @@ pub mod pause_checker;
 pub mod prefix_checker;
 pub mod progress_checker;
 pub mod request_checker;
+pub mod share_checker;
 pub mod txn_checker;
 pub mod wal_checker;

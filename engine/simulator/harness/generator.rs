@@ -92,6 +92,8 @@ impl Scenario {
             fleets: Vec::new(),
             transactions: Vec::new(),
             group: None,
+            share_group: None,
+            streams_seed: None,
             client_config_seed: None,
             checks_progress: false,
             churn,

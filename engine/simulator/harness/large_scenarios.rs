@@ -74,7 +74,8 @@ impl Scenario {
         scenario.steps.iter_mut().for_each(|(at, _)| *at += WARM_UP);
         scenario.duration = WARM_UP + RUN_DURATION;
         scenario.add_faults_of(focus, random);
-        scenario.with_random_slow_deletions(random).with_random_slow_lookups(seed)
+        let scenario = scenario.with_random_slow_deletions(random).with_random_slow_lookups(seed);
+        if focus == Focus::Mixed { scenario.with_random_share_group(seed) } else { scenario }
     }
 
     pub fn generate_long(seed: u64) -> Self {

@@ -21,6 +21,7 @@ pub mod open_transaction;
 pub mod path_steps;
 pub mod scenario;
 pub mod scenario_builder;
+pub mod share_client;
 pub mod stored_log;
 pub mod trace;
 pub mod txn_client;

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::internal_topics::SHARE_STATE_TOPIC;
 use sakia_io::sim::{Crash, DiskFault, Machine, NameService, Random};
 use sakia_io::{Instant, sleep};
 use sakia_protocol::api::error::ErrorCode;
@@ -48,6 +49,8 @@ use crate::workloads::offset_commits;
 use crate::workloads::producer;
 use crate::workloads::producer::Workload;
 use crate::workloads::shard_moves;
+use crate::workloads::share_workload::{self, ShareLoad};
+use crate::workloads::streams_workload;
 use crate::workloads::topic_churn;
 use crate::workloads::topic_creator;
 use crate::workloads::txn_workload;
@@ -100,7 +103,7 @@ impl Topic {
         }
     }
 
-    fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> {
+    pub fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> {
         (0..self.partitions).map(|partition| (self.name.clone(), partition))
     }
 }
@@ -240,6 +243,9 @@ pub struct Scenario {
     pub transactions: Vec<TxnLoad>,
     /// A consumer group with members, which subscribes to the first topic.
     pub group: Option<GroupLoad>,
+    pub share_group: Option<ShareLoad>,
+    /// If set, a streams group reads the first topic, and its members draw their behavior from this seed.
+    pub streams_seed: Option<u64>,
     /// If set, the settings of the producers and consumers are drawn from this seed.
     pub client_config_seed: Option<u64>,
     /// Whether every client must make progress soon after the last step (I13), and the run must be efficient (I14).
@@ -308,6 +314,12 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     run.start_transactions(&scenario.transactions);
     if let Some(load) = scenario.group {
         group_workload::start(&run, load, &scenario.topics[0]);
+    }
+    if let Some(load) = &scenario.share_group {
+        share_workload::start(&run, load);
+    }
+    if let Some(seed) = scenario.streams_seed {
+        streams_workload::start(&run, seed, &scenario.topics[0]);
     }
     if scenario.runs_elections {
         run.start_elections();
@@ -385,6 +397,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     info!("healing at {:?}", run.cluster.world.now().as_duration());
     if scenario.checks_progress {
         progress_checker::check(&mut run, scenario);
+    }
+    if let Some(load) = &scenario.share_group {
+        share_workload::check(&run, load);
     }
     checks::finish(&mut run.cluster, &run.history, &run.consumers);
     run.check_requests(scenario);
@@ -530,7 +545,8 @@ impl Simulation {
         let disks = self.cluster.brokers.iter().map(|node| (node.id, node.machine.clone())).collect();
         let permanent_topics = scenario.topics.iter().map(|topic| topic.name.clone()).collect();
         let topics = scenario.topics.iter().filter(|topic| topic.policy().is_compacted());
-        let compacted = topics.map(|topic| topic.name.clone()).chain(COORDINATOR_TOPICS.map(str::to_owned)).collect();
+        let compacted = topics.map(|topic| topic.name.clone()).chain(COORDINATOR_TOPICS.map(str::to_owned));
+        let compacted = compacted.chain([SHARE_STATE_TOPIC.to_owned()]).collect();
         let checker = PrefixChecker::new(disks, permanent_topics).with_compacted_topics(compacted);
         for topic in &scenario.topics {
             let replicas = usize::try_from(topic.replicas).expect("the replication factor is positive");

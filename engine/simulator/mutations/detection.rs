@@ -50,6 +50,8 @@ use crate::tests::tiered::eviction;
 use crate::tests::tiered::unclean_election;
 use crate::tests::wal::direct_reads;
 use crate::tests::wal::relay;
+use crate::workloads::share_workload::draws_share_group;
+use crate::workloads::streams_workload::draws_streams_group;
 
 thread_local! {
     /// Set while a panic on this thread is expected, so that its message is not printed.
@@ -207,6 +209,14 @@ fn has_rehearsal(seed: u64) -> bool {
 
 fn has_rollback(seed: u64) -> bool {
     has_second_owner(seed, SecondOwner::Rollback)
+}
+
+fn has_share_group(seed: u64) -> bool {
+    matches!(ScenarioKind::of(seed), ScenarioKind::Small { .. }) && draws_share_group(seed)
+}
+
+fn has_streams_group(seed: u64) -> bool {
+    matches!(ScenarioKind::of(seed), ScenarioKind::Small { .. }) && draws_streams_group(seed)
 }
 
 fn has_name_server_down(seed: u64) -> bool {
@@ -584,6 +594,22 @@ mutation_tests! {
     detects_rolled_back_volumes_in_the_same_stores:
         IgnoreOwnershipLog within 16 seeds of Seeds(has_rollback),
         expected_failures [TWO_VALUES, "the records are acknowledged", "the restored log is incomplete"];
+
+    detects_locks_that_expire_together:
+        ExpireAllLocks within 20 seeds of Seeds(has_share_group),
+        expected_failures ["was held by two members at once"];
+
+    detects_locks_stored_as_accepted:
+        StoreLocksAsAccepted within 20 seeds of Seeds(has_share_group),
+        expected_failures ["the share group has skipped"];
+
+    detects_forgotten_acceptances:
+        ForgetAcceptedRanges within 20 seeds of Seeds(has_share_group),
+        expected_failures ["was delivered again after its acceptance"];
+
+    detects_assignment_of_unrevoked_task:
+        AssignUnrevokedTask within 20 seeds of Seeds(has_streams_group),
+        expected_failures ["an active task had two owners"];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

@@ -184,6 +184,14 @@ pub enum Mutation {
     RestoreWithoutChallenge,
     /// R13: Brokers use a store whichever history of their cluster owns it.
     IgnoreOwnershipLog,
+    /// I15: When the first lock of a share-partition expires, so do all the others.
+    ExpireAllLocks,
+    /// I15: A locked record is stored as if it had been accepted.
+    StoreLocksAsAccepted,
+    /// I15: Accepted records above the start offset are not stored.
+    ForgetAcceptedRanges,
+    /// I16: A member receives a task that another one has not given up yet.
+    AssignUnrevokedTask,
 }
 
 thread_local! {

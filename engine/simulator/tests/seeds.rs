@@ -11,6 +11,7 @@
 //! Half of them have the default replication settings, with which brokers switch between the bucket and the network.
 //! A quarter have small memory pools, and clients that exhaust them.
 //! In three of seven, clients use relays. In a sixth, name resolution is slow. A third have a real store.
+//! A third have a share group, and a quarter a streams group.
 //! Some with backups end with a clone, a rollback or a restore beside the running cluster.
 //! All vary the settings of their clients and add a consumer group. Every seed checks that clients make progress.
 //!
@@ -36,8 +37,9 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// Seed 14 exposed no bug, but combines tiered storage with greedy clients. Seed 773 expires tombstones twice, the
 /// second time with a lower bound, and seed 100290 just after a roll. In seed 101653, a read replica deletes a log and
 /// creates it again. In seed 600981, a broker is killed while it creates a log under the name of a deleted one. In
-/// seed 601629, a follower compacts a segment that is below its log start offset. In seed 54, a batch is corrupted on its
-/// way from a relay. In seed 67, a relayed producer with `acks=0` reconnects while its batches are in the bucket. In
+/// seed 601629, a follower compacts a segment that is below its log start offset. In seed 54, batches are corrupted on
+/// their way from a relay and to a dead-letter queue. In seed 67, a relayed producer with `acks=0` reconnects while its
+/// batches are in the bucket. In
 /// seed 900766, a new replica of a tiered partition is killed while it resets its log, and then becomes the leader. In
 /// seed 900957, a stand-in acknowledges the retry of a batch that it has not yet backfilled. In seed 903243, the
 /// network delivers a request with `acks=0` after its relay has stopped. In seed 8521, a broker stops itself and then
@@ -167,10 +169,12 @@ pub fn small_scenario(seed: u64, is_tiered: bool) -> Scenario {
     let scenario = scenario.with_random_slow_lookups(seed).with_random_store(seed);
     let scenario = scenario.with_random_disk_pressure(seed);
     // These depend on the faults above, and add topics that would not survive a power outage.
-    if scenario.has_power_outage() || scenario.has_takeovers() {
-        return scenario;
-    }
-    scenario.with_random_volume_faults(seed).with_random_unresponsive_broker(seed)
+    let scenario = if scenario.has_power_outage() || scenario.has_takeovers() {
+        scenario
+    } else {
+        scenario.with_random_volume_faults(seed).with_random_unresponsive_broker(seed)
+    };
+    scenario.with_random_streams_group(seed).with_random_share_group(seed)
 }
 
 #[test]

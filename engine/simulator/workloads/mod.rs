@@ -14,6 +14,8 @@ pub mod offset_commits;
 pub mod producer;
 pub mod relays;
 pub mod shard_moves;
+pub mod share_workload;
+pub mod streams_workload;
 pub mod topic_churn;
 pub mod topic_creator;
 pub mod txn_workload;

@@ -34,6 +34,7 @@ use sakia_protocol::messages::mirror_append::MirrorAppendRequest;
 use sakia_protocol::messages::mirror_heartbeat::MirrorHeartbeatRequest;
 use sakia_protocol::messages::move_partition::MovePartitionRequest;
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use sakia_protocol::messages::share_fetch::ShareFetchRequest;
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_security::Secret;
@@ -240,6 +241,7 @@ fn all_topic_permissions_do_not_grant_what_needs_cluster_action() {
         assert_eq!(call(&alice, &MovePartitionRequest::default(), 0).await.error_code, denied);
         assert_eq!(call(&alice, &MirrorAppendRequest::default(), 0).await.error_code, denied);
         assert_eq!(call(&alice, &MirrorHeartbeatRequest::default(), 0).await.error_code, denied);
+        assert_eq!(call(&alice, &ShareFetchRequest { relay_id: 1, ..Default::default() }, 2).await.error_code, denied);
     });
 }
 
