@@ -5,12 +5,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from confluent_kafka import KafkaException, Producer, TopicPartition
+from confluent_kafka import AcknowledgeType, KafkaException, Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource
 
 from support.cluster import CommandError, EmbeddedBucketCluster
 from support.confluent import committed_offset, open_consumer
-from support.java_tools import spawn_java
 from support.kafka_broker import KafkaBroker, ZooKeeperKafka
 from support.mirror import mirror_findings, mirror_status, promote, read_records, start_mirror, wait_until_copied
 from support.protocol.client import Connection
@@ -125,12 +124,39 @@ def test_check_quotes_names_and_notices_a_source_that_allows_everyone(sandbox, c
     assert findings["allow.everyone.if.no.acl.found"]["items"][:-1] == ["open"]
 
 
-def test_check_lists_share_groups(sandbox, source, cluster):
-    source.create("queue")
-    arguments = ["--bootstrap-server", source.address, "--topic", "queue", "--group", "workers"]
-    spawn_java(sandbox, "org.apache.kafka.tools.consumer.ConsoleShareConsumer", *arguments)
-    findings = wait_for("the group", lambda: mirror_findings(cluster, source.address).get("share-groups"), 90)
-    assert findings["items"] == ["workers"]
+def test_share_group_continues_at_its_start_offset_and_the_promotion_says_what_it_repeats(sandbox, source, cluster):
+    def open_worker(bootstrap):
+        worker = ShareConsumer(
+            {"bootstrap.servers": bootstrap, "group.id": "workers", "share.acknowledgement.mode": "explicit"}
+        )
+        worker.subscribe(["queue"])
+        return worker
+
+    def poll(worker):
+        return wait_for("the jobs", lambda: list(worker.poll(0.5)), 90)
+
+    source.create("queue", 2, {"retention.ms": "-1"})
+    cluster.cli("config", "alter", "--group", "workers", "share.auto.offset.reset=earliest", "-b", source.address)
+    with open_worker(source.address) as worker:
+        # The group finishes partition 0, and all but two jobs of partition 1.
+        for partition, unfinished in enumerate([(), (4, 8)]):
+            config = {"bootstrap.servers": source.address, "linger.ms": 1000}
+            assert not produce(config, "queue", range(10), partition=partition)
+            for job in poll(worker):
+                kind = AcknowledgeType.RELEASE if job.offset() in unfinished else AcknowledgeType.ACCEPT
+                worker.acknowledge(job, kind)
+            assert not any(worker.commit_sync(30).values())
+    start_mirror(sandbox, source.address, cluster, "queue", "--no-acls")
+    wait_until_copied(cluster, source.address, ["queue"])
+    wait_for("the offsets", lambda: cluster.admin("group", "describe", "workers")["partitions"], 60, CommandError)
+    result = promote(cluster, source.address, "queue")
+    (repeated,) = result["repeated_records"]
+    start = repeated["start_offset"]
+    assert result["groups"] == ["workers"] and start <= 4
+    assert repeated == {"group": "workers", "topic": "queue", "partition": 1, "start_offset": start, "count": 8 - start}
+    assert cluster.admin("group", "describe", "workers")["total_lag"] == 10 - start
+    with open_worker(cluster.bootstrap) as worker:
+        assert [(job.partition(), job.offset()) for job in poll(worker)] == [(1, at) for at in range(start, 10)]
 
 
 def test_nothing_is_copied_while_the_configs_of_the_source_are_unreadable(sandbox, source, cluster):

@@ -19,6 +19,8 @@ pub struct ShareOffset {
     pub start_offset: i64,
     /// The number of offsets that it has not finished, if the broker knows it.
     pub lag: Option<i64>,
+    /// The epoch of the last leader that has delivered records, or -1 if none has since the offset was reset.
+    pub leader_epoch: i32,
 }
 
 /// Returns the partitions in which a share group has a start offset.
@@ -36,7 +38,11 @@ pub fn offsets(client: &mut Client, group: &str) -> Result<BTreeMap<TopicPartiti
         for row in topic.partitions {
             check_group(row.error_code, &resource)?;
             if row.start_offset >= 0 {
-                let offset = ShareOffset { start_offset: row.start_offset, lag: (row.lag >= 0).then_some(row.lag) };
+                let offset = ShareOffset {
+                    start_offset: row.start_offset,
+                    lag: (row.lag >= 0).then_some(row.lag),
+                    leader_epoch: row.leader_epoch,
+                };
                 offsets.insert((topic.topic_name.clone(), row.partition_index), offset);
             }
         }

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `run` | [`Mirror`]: the threads of `sakia mirror run`, and the division of the partitions among them |
 //! | `topics`, `acls`, `offsets` | Copy topics with their configs, ACLs, and committed offsets |
+//! | `share_groups` | Presents the start offsets of share groups as committed offsets, and counts what they repeat |
 //! | `position` | Finds where a copy ends, and whether its source still has the same log |
 //! | `copier` | Fetches batches from the source, and appends them to the target |
 //! | `orphans` | Ends the transactions whose markers the source may have removed before they were copied |
@@ -30,6 +31,7 @@ mod promote;
 mod retention;
 mod run;
 mod selection;
+mod share_groups;
 mod target;
 mod topics;
 
@@ -44,6 +46,7 @@ pub use offsets::CopiedGroups;
 pub use promote::{Promotion, Readiness};
 pub use run::{Mirror, MirrorConfig, MirrorScope, MirrorSummary};
 pub use selection::{NamePattern, Share, TopicSelection};
+pub use share_groups::RepeatedRecords;
 pub use target::status;
 pub use topics::TopicOptions;
 

@@ -1,6 +1,7 @@
 //! Copies the committed offsets of consumer groups, with their metadata but without their leader epochs.
 //!
 //! The epochs of the source mean nothing in the target, and a consumer that finds one above the leader's waits forever.
+//! The start offsets of share groups are copied by the same rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::list_groups::ListedGroup;
 
 use crate::position::CopyError;
+use crate::share_groups::{self, RepeatedRecords, is_share};
 use crate::{Clusters, NamePattern};
 
 /// A commit has only one group and waits for replication, so each coordinator gets several connections.
@@ -33,6 +35,8 @@ pub struct CopiedGroups {
     pub active: BTreeSet<String>,
     /// Those of them that keep a higher offset, because they have committed it in the target or have members there.
     pub ahead: BTreeSet<String>,
+    /// What share groups deliver again. Only a promotion finds that out.
+    pub repeated: Vec<RepeatedRecords>,
     pub(crate) problems: BTreeSet<String>,
 }
 
@@ -54,30 +58,37 @@ impl OffsetSync {
             return result;
         }
         let mut groups = list_groups(&mut clusters.source, &mut result.problems);
-        // Share groups have no committed offsets.
-        groups.retain(|name, group| pattern.matches(name) && !group.group_type.eq_ignore_ascii_case("share"));
+        groups.retain(|name, _| pattern.matches(name));
         if result.problems.is_empty() {
             self.copied.retain(|name, _| groups.contains_key(name));
         }
         let mut errors = BTreeMap::new();
         // A commit is acknowledged before its offsets become visible, and the last pass must not miss them.
-        let mut originals = committed(&mut clusters.source, groups.keys(), self.is_final, at_source, &mut errors);
+        let mut originals =
+            committed(&mut clusters.source, groups.values(), ends, self.is_final, at_source, &mut errors);
         originals.retain(|_, offsets| {
             offsets.retain(|partition, _| ends.contains_key(partition));
             !offsets.is_empty()
         });
-        let copies = committed(&mut clusters.target, originals.keys(), false, CopyError::at_target, &mut errors);
+        let selected = originals.keys().map(|name| &groups[name]);
+        let copies = committed(&mut clusters.target, selected, ends, false, CopyError::at_target, &mut errors);
         let plan = |(group, copies): (String, CommittedOffsets)| {
             let originals = originals.remove(&group).unwrap_or_default();
             let commits = self.next_commits(&group, &originals, &copies, ends);
             (group, GroupOffsets { originals, copies, commits })
         };
         let planned: BTreeMap<String, GroupOffsets> = copies.into_iter().map(plan).collect();
-        let mut outcomes = commit(&mut clusters.target, &planned);
+        let mut outcomes = commit(&mut clusters.target, &planned, &groups);
         for (group, offsets) in planned {
             let outcome = outcomes.remove(&group).unwrap_or(Ok(()));
             if let Err(error) = self.on_committed(&groups[&group], offsets, outcome, &mut result) {
                 errors.insert(group, error);
+            }
+        }
+        for group in result.groups.iter().filter(|group| self.is_final && is_share(&groups[*group])) {
+            match share_groups::repeated_records(&mut clusters.source, group, ends) {
+                Ok(repeated) => result.repeated.extend(repeated),
+                Err(error) => drop(errors.insert(group.clone(), at_source(&error))),
             }
         }
         let describe = |(group, error)| format!("failed to copy the offsets of group {group}: {error}");
@@ -110,7 +121,9 @@ impl OffsetSync {
         let group = &listed.group_id;
         let is_behind =
             commits.iter().any(|(key, wanted)| copies.get(key).is_none_or(|copy| copy.offset < wanted.offset));
-        let has_members = |code| matches!(code, ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress);
+        let has_members = |code| {
+            matches!(code, ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress | ErrorCode::NonEmptyGroup)
+        };
         let is_refused = match outcome {
             Err(error) if !error.code().is_some_and(has_members) => return Err(CopyError::at_target(&error)),
             // Members matter only if the group is about to need these offsets.
@@ -161,15 +174,19 @@ fn next_commit(
 /// Returns the offsets of the groups that can be read, and adds the others to `errors`.
 fn committed<'a>(
     cluster: &mut ClusterClient,
-    groups: impl Iterator<Item = &'a String>,
+    groups: impl Iterator<Item = &'a ListedGroup>,
+    ends: &PartitionOffsets,
     require_stable: bool,
     convert: fn(&ClientError) -> CopyError,
     errors: &mut BTreeMap<String, CopyError>,
 ) -> BTreeMap<String, CommittedOffsets> {
-    let groups = Vec::from_iter(groups.map(String::as_str));
+    let (shared, others): (Vec<_>, Vec<_>) = groups.partition(|group| is_share(group));
+    let [shared, others] = [shared, others].map(|it| Vec::from_iter(it.into_iter().map(|it| it.group_id.as_str())));
     let read = |client: &mut Client, groups: &[&str]| client.committed_offsets_of_groups(groups, require_stable);
+    let mut results = cluster.on_coordinators(&others, 1, read);
+    results.extend(on_each_group(cluster, &shared, |client, group| share_groups::start_offsets(client, group, ends)));
     let mut offsets = BTreeMap::new();
-    for (group, result) in cluster.on_coordinators(&groups, 1, read) {
+    for (group, result) in results {
         match result {
             Err(error) if error.code() != Some(ErrorCode::GroupIdNotFound) => {
                 drop(errors.insert(group, convert(&error)))
@@ -189,13 +206,29 @@ fn at_source(error: &ClientError) -> CopyError {
 }
 
 /// Returns the outcome for each group that has anything to commit.
-fn commit(target: &mut ClusterClient, planned: &BTreeMap<String, GroupOffsets>) -> GroupResults<()> {
+fn commit(
+    target: &mut ClusterClient,
+    planned: &BTreeMap<String, GroupOffsets>,
+    listed: &BTreeMap<String, ListedGroup>,
+) -> GroupResults<()> {
     let changed = planned.iter().filter(|(_, offsets)| !offsets.commits.is_empty());
     let groups = Vec::from_iter(changed.map(|(group, _)| group.as_str()));
-    target.on_coordinators(&groups, COMMIT_CONNECTIONS_MAX, |client, groups| {
+    on_each_group(target, &groups, |client, group| {
+        let commit = if is_share(&listed[group]) { share_groups::reset } else { Client::commit_offsets_with_metadata };
+        commit(client, group, &planned[group].commits)
+    })
+}
+
+/// Sends a request that has only one group to the coordinator of each.
+fn on_each_group<T: Send>(
+    cluster: &mut ClusterClient,
+    groups: &[&str],
+    request: impl Fn(&mut Client, &str) -> Result<T, ClientError> + Sync,
+) -> GroupResults<T> {
+    cluster.on_coordinators(groups, COMMIT_CONNECTIONS_MAX, |client, groups| {
         let mut results = GroupResults::new();
         for &group in groups {
-            match client.commit_offsets_with_metadata(group, &planned[group].commits) {
+            match request(client, group) {
                 Err(error) if error.is_connection_failure() => return Err(error),
                 result => results.insert(group.to_owned(), result),
             };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, value_parser};
 use sakia_admin::format;
 use sakia_admin::mirror::MirrorCondition;
-use sakia_mirror::{CopiedGroups, Finding, MirrorError, NamePattern, Promotion, Readiness, Risk};
+use sakia_mirror::{CopiedGroups, Finding, MirrorError, NamePattern, Promotion, Readiness, RepeatedRecords, Risk};
 use serde_json::json;
 
 use super::{SourceArgs, TopicArgs, abbreviate, check};
@@ -117,6 +117,7 @@ pub(super) fn run(args: &PromoteArgs) -> Result<(), CliError> {
         "groups": copied.groups,
         "groups_active_in_source": copied.active,
         "groups_ahead_in_target": copied.ahead,
+        "repeated_records": copied.repeated,
         "topics_without_copy": readiness.left_out,
         "topics_not_mirrored": readiness.unmirrored,
         "abort_markers": markers,
@@ -205,6 +206,11 @@ fn lag_advice(args: &PromoteArgs) -> &'static str {
     }
 }
 
+fn describe_repeated(RepeatedRecords { group, topic, partition, start_offset, count }: &RepeatedRecords) -> String {
+    let count = count.map_or_else(|| "an unknown number".to_owned(), |count| count.to_string());
+    format!("{group}: {count} of the records in {topic}-{partition} from offset {start_offset} on")
+}
+
 fn describe(
     topics: &[String],
     copied: &CopiedGroups,
@@ -219,12 +225,14 @@ fn describe(
     if markers > 0 {
         lines.push(format!("ended the open transactions with {}", format::quantity(markers, "abort marker")));
     }
+    let repeated: BTreeSet<String> = copied.repeated.iter().map(describe_repeated).collect();
     let lists = [
         (&copied.active, "warning: these groups still run in the source, and their later commits are not copied"),
         (
             &copied.ahead,
             "warning: these groups keep higher offsets from the target, which `sakia group seek` can change",
         ),
+        (&repeated, "warning: these share groups receive records again that they have finished in the source"),
         (&readiness.left_out, "warning: these topics of the source have no copy"),
         (
             &readiness.unmirrored,

@@ -20,11 +20,6 @@ pub(super) fn check(clusters: &mut Clusters, pattern: &NamePattern, findings: &m
     let unselected = groups.keys().filter(|name| !pattern.matches(name));
     let message = "The offsets of these groups are not copied";
     findings.add("unselected-groups", Risk::Differs, message, "Select them with --groups.", unselected);
-    let shared = groups.values().filter(|it| it.group_type.eq_ignore_ascii_case("share")).map(|it| &it.group_id);
-    let message =
-        "The progress of these share groups is not copied, so share.auto.offset.reset decides where they start";
-    let fix = "After the promotion, give them their start offsets with Kafka's kafka-share-groups.sh --reset-offsets.";
-    findings.add("share-groups", Risk::Differs, message, fix, shared);
 
     let subscriptions = clusters.source.on_any_broker(|client| list_resources(client, ResourceType::ClientMetrics));
     let message = "Sakia does not collect client metrics, so these subscriptions are not copied";
