@@ -25,7 +25,7 @@ use sakia_bench::error::BenchError;
 use crate::options::{Options, repository, target_dir};
 use crate::scenarios::{
     attribution, behind, compaction, compare, console, cost, cpu_regression, e2e, failover, fairness, mirror, offsets,
-    reads, retention, security, shards, sustained, tier, transactions,
+    queue, reads, retention, security, shards, sustained, tier, transactions,
 };
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
@@ -68,6 +68,8 @@ enum Scenario {
     Mirror,
     /// Compare the CPU time that Sakia and Apache Kafka need for transactional producers
     Transactions,
+    /// Compare the CPU time that they need for share groups, and measure how Sakia scales with their number
+    Queue,
     /// Measure how the load time of a group coordinator depends on the number of past commits
     Offsets,
     /// Measure failover and a clean restart in a cluster with 20,000 partitions
@@ -96,6 +98,7 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
         Scenario::Compare(args) => ("compare", compare::run(args, options)?),
         Scenario::Sustained(args) => ("sustained", sustained::run(args, options)?),
         Scenario::Reads => ("reads", reads::run(options)?),
+        Scenario::Queue => ("queue", queue::run(options)?),
         Scenario::Shards => ("shards", shards::run(options)?),
         Scenario::E2e(args) => ("e2e", e2e::run(args, options)?),
         Scenario::Cost => ("cost", cost::run(options)?),

@@ -119,6 +119,18 @@ def test_every_partition_gets_records_and_a_group_reads_them_all(cluster):
     assert any("read no records" in warning for warning in result["warnings"])
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("acks", ["implicit", "per-record"])
+def test_share_group_accepts_every_job_and_is_deleted(cluster, acks):
+    load = ["--rate", "100/s", "--partitions", 3, "--consumers", 5, "--warmup", "0s", "--duration", "3s"]
+    result = bench(cluster, "e2e", "--workload", "job-queue", "--queue", acks, *load)
+    assert latency_samples(result["consume"]) == pytest.approx(latency_samples(result["produce"]), rel=0.1)
+    assert result["errors"] == {} and result["settings"]["queue"] == acks and "group" not in result["settings"]
+    options = ["--backlog", "300kB", "--batch-size", "8KiB", "--partitions", 2, "--poll-records", 50]
+    assert bench(cluster, "consume", "--queue", acks, *options)["consume"]["bytes"] >= 300_000
+    assert [it for it in cluster.admin("group", "list") if it["type"] == "share"] == []
+
+
 def test_group_in_use_is_rejected(sandbox, cluster):
     run = BackgroundBench(sandbox, cluster, "e2e", "--group", "taken", "--consumers", 1)
     process = run_bench(cluster, "consume", "--backlog", "1MB", "--group", "taken")

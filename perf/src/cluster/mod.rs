@@ -9,7 +9,7 @@ mod topic;
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{slice, thread};
 
 use sakia_bench::error::BenchError;
@@ -38,6 +38,7 @@ const CONTROLLER_ID: usize = 0;
 const IDLE_CORES: f64 = 0.1;
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_ATTEMPTS: usize = 25;
+const COORDINATOR_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Product {
@@ -250,6 +251,29 @@ impl Cluster {
 
     pub(crate) fn client(&self) -> Result<Client, BenchError> {
         Ok(self.bootstrap().connect()?)
+    }
+
+    /// Waits until the only broker is the coordinator of a group, and returns how much longer `is_loaded` took to hold.
+    pub(crate) fn wait_for_coordinator(
+        &self,
+        group: &str,
+        is_loaded: impl Fn(&mut Client) -> bool,
+    ) -> Result<Duration, BenchError> {
+        let started = Instant::now();
+        let mut elected = None;
+        while started.elapsed() < COORDINATOR_LOAD_TIMEOUT {
+            check_interrupt()?;
+            if let Ok(mut client) = self.client()
+                && client.find_coordinator(group).is_ok()
+            {
+                let elected = elected.get_or_insert_with(Instant::now);
+                if is_loaded(&mut client) {
+                    return Ok(elected.elapsed());
+                }
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+        Err(BenchError::new("timed out waiting until the coordinator is loaded"))
     }
 
     /// Returns the CPU seconds that all brokers have used since they started.

@@ -12,6 +12,7 @@ pub(crate) mod failover;
 pub(crate) mod fairness;
 pub(crate) mod mirror;
 pub(crate) mod offsets;
+pub(crate) mod queue;
 pub(crate) mod reads;
 pub(crate) mod retention;
 pub(crate) mod security;

@@ -3,8 +3,7 @@
 //! Ten groups commit the same 1,000 partitions again and again. After the log has been compacted, the broker is killed
 //! and restarted. The load lasts from the moment that the broker is the coordinator until it returns offsets.
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sakia_bench::error::BenchError;
 
@@ -16,7 +15,6 @@ use crate::results::Target::AtMost;
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 const GROUPS: usize = 10;
 const PARTITIONS: u16 = 1_000;
-const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIGS: &[&str] = &[
     "offsets.topic.num.partitions=1",
@@ -62,21 +60,6 @@ fn commit(cluster: &Cluster, topic: &Topic, offset: i64) -> Result<(), BenchErro
     Ok(())
 }
 
-/// Waits until the broker is the coordinator, and returns how much longer it took to return offsets.
 fn wait_for_coordinator(cluster: &Cluster) -> Result<Duration, BenchError> {
-    let started = Instant::now();
-    let mut elected = None;
-    while started.elapsed() < LOAD_TIMEOUT {
-        check_interrupt()?;
-        if let Ok(mut client) = cluster.client()
-            && client.find_coordinator("group-0").is_ok()
-        {
-            let elected = elected.get_or_insert_with(Instant::now);
-            if client.committed_offsets("group-0").is_ok() {
-                return Ok(elected.elapsed());
-            }
-        }
-        thread::sleep(Duration::from_millis(5));
-    }
-    Err(BenchError::new("timed out waiting until the coordinator is loaded"))
+    cluster.wait_for_coordinator("group-0", |client| client.committed_offsets("group-0").is_ok())
 }

@@ -146,6 +146,10 @@ pub struct ConsumerSpec {
     pub consumers: usize,
     /// The consumer group to join. `None` assigns the partitions without a group.
     pub group: Option<String>,
+    /// If this is set, the group is a share group (KIP-932), whose members accept all records in this way.
+    pub queue: Option<QueueAcks>,
+    /// `max.poll.records` of the members of a share group.
+    pub poll_records: i32,
     pub start: StartOffset,
     /// Whether the consumers begin to read only when the load is stopped. A verification then checks what the cluster
     /// has kept, instead of what it has delivered at the time.
@@ -162,4 +166,13 @@ pub enum StartOffset {
     Earliest,
     /// At the high watermarks when the load starts.
     Latest,
+}
+
+/// How the members of a share group acknowledge their records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QueueAcks {
+    /// The next fetch accepts all records of the previous one, as with `share.acknowledgement.mode=implicit`.
+    Implicit,
+    /// Each record is accepted in a request of its own, as by a worker that calls `commitSync` after every job.
+    PerRecord,
 }

@@ -163,7 +163,7 @@ pub struct ConsumeArgs<C: ClusterSelection> {
     /// Read from this bucket (a `remote.wal.storage.url` value) with credentials from the environment; --verify then
     /// compares its records with those of the brokers
     #[arg(long, value_name = "URL")]
-    #[arg(conflicts_with_all = ["duration", "warmup", "consumers", "group", "from", "client-rack"])]
+    #[arg(conflicts_with_all = ["duration", "warmup", "consumers", "group", "queue", "from", "client-rack"])]
     direct: Option<String>,
     /// With --direct, count only the records that a consumer with `isolation.level=read_committed` receives
     #[arg(long, requires = "direct")]

@@ -3,6 +3,7 @@
 //! Everywhere else in the load generator, a partition is an index into the [`PartitionTable`], and a broker is an index
 //! into [`Routing::brokers`]. Neither index ever changes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use glommio::timer::sleep;
 use sakia_client::{BrokerAddress, Connector};
+use sakia_protocol::ids::TopicId;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 
 use super::connection::Connection;
@@ -29,6 +31,9 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Numbers the partitions of all topics consecutively, with the topics in alphabetical order.
 pub(super) struct PartitionTable {
     topics: Vec<(String, Range<usize>)>,
+    /// The IDs of the topics and the reverse, if the table was built from metadata.
+    ids: BTreeMap<String, TopicId>,
+    names: BTreeMap<TopicId, String>,
 }
 
 impl PartitionTable {
@@ -42,11 +47,16 @@ impl PartitionTable {
             end += count;
             (name, end - count..end)
         };
-        Self { topics: counts.into_iter().map(place).collect() }
+        Self { topics: counts.into_iter().map(place).collect(), ids: BTreeMap::new(), names: BTreeMap::new() }
     }
 
     pub(super) fn from_metadata(metadata: &MetadataResponse) -> Self {
-        Self::new(metadata.topics.iter().filter_map(|topic| Some((topic.name.clone()?, topic.partitions.len()))))
+        let topics = || metadata.topics.iter().filter_map(|topic| Some((topic.name.clone()?, topic)));
+        Self {
+            ids: topics().map(|(name, topic)| (name, topic.topic_id)).collect(),
+            names: topics().map(|(name, topic)| (topic.topic_id, name)).collect(),
+            ..Self::new(topics().map(|(name, topic)| (name, topic.partitions.len())))
+        }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -66,6 +76,14 @@ impl PartitionTable {
     /// Looks up a partition by its topic and Kafka's partition index.
     pub(super) fn find(&self, topic: &str, index: i32) -> Option<usize> {
         self.partitions_of(topic).nth(usize::try_from(index).ok()?)
+    }
+
+    pub(super) fn find_by_id(&self, topic_id: TopicId, index: i32) -> Option<usize> {
+        self.find(self.names.get(&topic_id)?, index)
+    }
+
+    pub(super) fn topic_id(&self, partition: usize) -> TopicId {
+        self.ids[&self.topic_of(partition).0]
     }
 
     /// Returns the topic of a partition and Kafka's partition index.

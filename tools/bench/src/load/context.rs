@@ -17,7 +17,7 @@ use super::produce::ProducerPlan;
 use super::send_times::SendTimes;
 use super::verify::Verifier;
 use crate::error::BenchError;
-use crate::workload::Workload;
+use crate::workload::{StartOffset, Workload};
 
 /// How long new topics may take to get leaders, and a new cluster to hand out producer ids.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -96,6 +96,11 @@ impl LoadContext {
     /// Returns whether the consumers read the producers' records while they are written.
     pub(super) fn measures_end_to_end(&self) -> bool {
         self.producers.is_some() && self.workload.consumer.as_ref().is_some_and(|spec| !spec.is_deferred)
+    }
+
+    /// Returns whether the load only consumes from the earliest offsets, and so ends at those that exist at its start.
+    pub(super) fn is_catch_up(&self) -> bool {
+        self.producers.is_none() && self.workload.consumer.as_ref().is_some_and(|it| it.start == StartOffset::Earliest)
     }
 
     pub(super) fn client_count(&self) -> usize {

@@ -41,7 +41,7 @@ pub use self::worker::check_io_uring;
 use crate::cpu_time::ThreadTimes;
 use crate::error::BenchError;
 use crate::result::{Pause, Verification};
-use crate::workload::{StartOffset, Workload};
+use crate::workload::Workload;
 
 /// How long the clients may take to connect. A consumer group first has to rebalance.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -220,10 +220,7 @@ impl Load {
     /// Returns `true` if the load only consumes from the earliest offsets, and has read everything that the topics
     /// contained when it started.
     pub fn is_finished(&self) -> bool {
-        let Workload { producer, consumer, .. } = &self.context.workload;
-        producer.is_none()
-            && consumer.as_ref().is_some_and(|consumer| consumer.start == StartOffset::Earliest)
-            && self.context.progress.has_caught_up()
+        self.context.is_catch_up() && self.context.progress.has_caught_up()
     }
 
     /// Stops producing, waits for the batches in flight, and completes the verification. Every wait has a time limit.

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use sakia_client::{Bootstrap, Client, ClientError, ClusterClient};
+use sakia_client::{Bootstrap, Client, ClientError, ClusterClient, share_groups};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::client::SHARE;
 
 use crate::error::BenchError;
 
@@ -20,11 +21,17 @@ pub(super) struct Group {
 impl Group {
     /// Fails if the group has members or committed offsets.
     pub(super) fn claim(bootstrap: &Bootstrap, name: &str) -> Result<Self, BenchError> {
-        let (members, offsets) = on_coordinator(bootstrap, name, |coordinator| {
-            let members = coordinator.describe_group(name)?.map_or(0, |group| group.members.len());
-            Ok((members, coordinator.committed_offsets(name)?))
+        let (members, partitions) = on_coordinator(bootstrap, name, |coordinator| {
+            let found = coordinator.describe_group(name)?;
+            let members = found.as_ref().map_or(0, |group| group.members.len());
+            let partitions: Vec<_> = if found.is_some_and(|group| group.group_type == SHARE) {
+                share_groups::offsets(coordinator, name)?.into_keys().collect()
+            } else {
+                coordinator.committed_offsets(name)?.into_keys().collect()
+            };
+            Ok((members, partitions))
         })?;
-        let usage = match offsets.keys().next() {
+        let usage = match partitions.first() {
             _ if members > 0 => "active members".to_owned(),
             Some((topic, _)) => format!("committed offsets for topic {topic}"),
             None => return Ok(Self { name: Some(name.to_owned()), bootstrap: bootstrap.clone() }),

@@ -12,6 +12,7 @@ mod phase;
 mod rate_search;
 mod sampler;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -106,7 +107,7 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
         tool_version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: setup.cluster.info.clone(),
         machine: machine::describe(),
-        settings: settings::describe(workload),
+        settings: setup.settings.clone(),
         ..RunResult::default()
     };
     let monitor = start_monitor(options, &setup.cluster).unwrap_or_else(|warning| {
@@ -172,6 +173,8 @@ pub(crate) struct Setup {
     pub(crate) topics: Topics,
     /// The workload with the settings that depend on the cluster.
     workload: Workload,
+    /// Its description, without the name that was invented for a share group.
+    settings: BTreeMap<String, String>,
     /// The number of bytes that the producers may write.
     remaining_bytes: u64,
 }
@@ -196,6 +199,10 @@ impl Setup {
         cluster.complete(&mut workload.topics)?;
         let mut remaining_bytes = cluster.byte_limit(workload.max_bytes);
         check_fits(&workload, remaining_bytes)?;
+        let settings = settings::describe(&workload);
+        if let Some(consumer) = workload.consumer.as_mut().filter(|consumer| consumer.queue.is_some()) {
+            consumer.group.get_or_insert_with(|| format!("sakia-bench-{:08x}", fastrand::u32(..)));
+        }
         let group = workload.consumer.as_ref().and_then(|consumer| consumer.group.as_deref());
         let group = group.map(|name| Group::claim(&cluster.bootstrap, name)).transpose()?;
         let topics = cluster.open_topics(&workload.topics)?;
@@ -206,7 +213,7 @@ impl Setup {
         if options.interrupt.load(Ordering::Relaxed) {
             return Err(BenchError::new("interrupted before the measurement started"));
         }
-        Ok(Self { cluster, group, topics, workload, remaining_bytes })
+        Ok(Self { cluster, group, topics, workload, settings, remaining_bytes })
     }
 }
 

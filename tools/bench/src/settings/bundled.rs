@@ -40,6 +40,7 @@ pub(crate) const WORKLOADS: &[BundledWorkload] = &[
     bundle!("omb-100-topics", EndToEnd),
     bundle!("omb-max-rate", EndToEnd),
     bundle!("omb-backlog", EndToEnd),
+    bundle!("job-queue", EndToEnd),
 ];
 
 pub(crate) fn find(name: &str) -> Result<&'static BundledWorkload, BenchError> {

@@ -9,7 +9,7 @@ use usize_cast::FromUsize;
 
 use super::{Draft, Rate};
 use crate::units::{exact_duration, exact_size};
-use crate::workload::{Acks, ByteLimit, Compression, KeyDistribution, Payload, RecordSize, StartOffset};
+use crate::workload::{Acks, ByteLimit, Compression, KeyDistribution, Payload, QueueAcks, RecordSize, StartOffset};
 
 /// The largest record, batch or fetch. Requests and responses are held in memory.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
@@ -53,6 +53,7 @@ pub(crate) enum Section {
 const ACKS: &[(&str, Acks)] = &[("0", Acks::None), ("1", Acks::Leader), ("all", Acks::All), ("-1", Acks::All)];
 const BOOLEANS: &[(&str, bool)] = &[("true", true), ("false", false)];
 const START_OFFSETS: &[(&str, StartOffset)] = &[("earliest", StartOffset::Earliest), ("latest", StartOffset::Latest)];
+const QUEUE_ACKS: &[(&str, QueueAcks)] = &[("implicit", QueueAcks::Implicit), ("per-record", QueueAcks::PerRecord)];
 const CODECS: &[(&str, Compression)] = &[
     ("none", Compression::None),
     ("gzip", Compression::Gzip),
@@ -348,9 +349,27 @@ pub(crate) const KEYS: &[Key] = &[
         syntax: "NAME",
         kind: ValueKind::Single,
         section: Section::Consumers,
-        help: "Consumer group to join [default: assign the partitions without a group]",
+        help: "Consumer group to join [default: none, or a new one for --queue]",
         set: |draft, text| non_empty(text).map(|group| draft.consumer.group = Some(group)),
         get: |draft| draft.consumer.group.clone(),
+    },
+    Key {
+        name: "queue",
+        syntax: "implicit|per-record",
+        kind: ValueKind::Single,
+        section: Section::Consumers,
+        help: "Read as a share group, and accept records with the next fetch or each in a request of its own",
+        set: |draft, text| choose(QUEUE_ACKS, text).map(|acks| draft.consumer.queue = Some(acks)),
+        get: |draft| name_of(QUEUE_ACKS, draft.consumer.queue?),
+    },
+    Key {
+        name: "poll-records",
+        syntax: "N",
+        kind: ValueKind::Single,
+        section: Section::Consumers,
+        help: "With --queue, the records to acquire at once, apart from the rest of a batch [default: 500]",
+        set: |draft, text| number(text, 1..=1_000_000).map(|count| draft.consumer.poll_records = count),
+        get: |draft| draft.consumer.queue.map(|_| draft.consumer.poll_records.to_string()),
     },
     Key {
         name: "from",

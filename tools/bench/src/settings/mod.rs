@@ -337,6 +337,8 @@ pub(crate) fn default_consumer() -> ConsumerSpec {
     ConsumerSpec {
         consumers: 4,
         group: None,
+        queue: None,
+        poll_records: 500,
         start: StartOffset::Latest,
         is_deferred: false,
         partition_fetch_bytes: 1 << 20,

@@ -17,6 +17,7 @@ pub(crate) fn validate(workload: &Workload, finds_max: bool) -> Result<(), Bench
     let lacks_acks = producer.is_some_and(|producer| producer.acks == Acks::None);
     let is_rack_aware = producer.is_some_and(|producer| producer.is_rack_aware);
     let has_keys = producer.is_some_and(|producer| producer.keys != KeyDistribution::None);
+    let is_queue = workload.consumer.as_ref().is_some_and(|consumer| consumer.queue.is_some());
     let contradictions = [
         (producer.is_none() && workload.consumer.is_none(), "the workload has neither producers nor consumers"),
         (workload.duration.is_zero(), "--duration must be above zero"),
@@ -25,6 +26,7 @@ pub(crate) fn validate(workload: &Workload, finds_max: bool) -> Result<(), Bench
             "--verify needs the producers' acknowledgements: use `produce` or `e2e`, or add --direct",
         ),
         (workload.verify && lacks_acks, "--verify needs acknowledgements, so it cannot be combined with --acks 0"),
+        (workload.verify && is_queue, "--verify checks the order of records, which --queue does not keep"),
         (has_backlog && starts_at_end, "--from latest would skip the backlog; add --topic to follow existing topics"),
         (
             producer.is_none() && creates_topics && !has_backlog,

@@ -4,22 +4,20 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_lite::future;
 use glommio::timer::sleep;
-use sakia_protocol::api::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::messages::fetch::{FetchRequest, PartitionData};
 use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 
+use super::Source;
+use super::link::Link;
 use super::reader::{RecordCount, RecordReader};
 use super::session::{FetchSession, FetchTarget, find_target};
-use super::{Consumer, RETRY_BACKOFF, Source};
 use crate::error::BenchError;
 use crate::load::cluster::Routing;
-use crate::load::connection::{Connection, OVERDUE, REQUEST_TIMEOUT, RequestError};
-use crate::load::stats::BatchLatency;
+use crate::load::connection::RequestError;
 
 /// The memory for the responses of all fetchers together. Each may still fetch `max.partition.fetch.bytes`.
 const RESPONSE_MEMORY_BYTES: usize = 64 << 20;
@@ -27,24 +25,22 @@ const RESPONSE_MEMORY_BYTES: usize = 64 << 20;
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Fetcher {
-    consumer: Rc<Consumer>,
-    broker: usize,
-    connection: Option<Connection>,
+    link: Link,
     session: FetchSession,
     reader: RecordReader,
 }
 
 impl Fetcher {
-    pub(super) fn new(consumer: Rc<Consumer>, broker: usize, connection: Option<Connection>) -> Self {
-        Self { consumer, broker, connection, session: FetchSession::default(), reader: RecordReader::default() }
+    pub(super) fn new(link: Link) -> Self {
+        Self { link, session: FetchSession::default(), reader: RecordReader::default() }
     }
 
     pub(super) async fn run(mut self) -> Result<(), BenchError> {
-        let consumer = Rc::clone(&self.consumer);
+        let consumer = Rc::clone(&self.link.consumer);
         let load = &*consumer.worker.load;
         loop {
             let routing = load.cluster.routing();
-            let targets = consumer.targets(self.broker, &routing);
+            let targets = consumer.targets(self.link.broker, &routing);
             if targets.is_empty() {
                 sleep(load.control.poll_interval()).await;
                 continue;
@@ -53,20 +49,15 @@ impl Fetcher {
                 Ok(()) => {}
                 Err(RequestError::Fatal(error)) => return Err(error),
                 Err(RequestError::Connection(error)) => {
-                    self.connection = None;
                     self.session = FetchSession::default();
-                    consumer.worker.thread.stats().count_error(ErrorCode::NetworkException);
-                    let cause = routing.brokers[self.broker].describe_failure(&error);
-                    for target in consumer.targets(self.broker, &load.cluster.routing()) {
-                        consumer.retry(target.partition, &cause);
-                    }
+                    self.link.on_failure(&error, &routing);
                 }
             }
         }
     }
 
     async fn fetch(&mut self, targets: Vec<FetchTarget>, routing: &Routing) -> Result<(), RequestError> {
-        let consumer = Rc::clone(&self.consumer);
+        let consumer = Rc::clone(&self.link.consumer);
         let load = &*consumer.worker.load;
         let spec = consumer.spec();
         let narrow = |bytes: usize| i32::try_from(bytes).unwrap_or(i32::MAX);
@@ -78,7 +69,7 @@ impl Fetcher {
             rack_id: load.workload.client_rack.clone().unwrap_or_default(),
             ..self.session.request(&targets, &load.partitions, narrow(spec.partition_fetch_bytes))
         };
-        let response = self.call(&request, spec.fetch_max_wait, routing).await?;
+        let response = self.link.call(&request, spec.fetch_max_wait, routing).await?;
         let received_at = load.clock.now();
         match ErrorCode::from_wire(response.error_code) {
             ErrorCode::None => {}
@@ -118,33 +109,6 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Sends a request for which the broker may wait `max_wait`, and refreshes the metadata while it is overdue.
-    async fn call<R: Request>(
-        &mut self,
-        request: &R,
-        max_wait: Duration,
-        routing: &Routing,
-    ) -> io::Result<R::Response> {
-        let slot = &mut self.connection;
-        let load = &*self.consumer.worker.load;
-        let address = &routing.brokers[self.broker].address;
-        let exchange = async {
-            let connection = match slot {
-                Some(connection) => connection,
-                None => slot.insert(Connection::open(load.connector.clone(), address.clone()).await?),
-            };
-            connection.call(request, max_wait + REQUEST_TIMEOUT).await
-        };
-        let refresh_when_overdue = async {
-            sleep(max_wait + OVERDUE).await;
-            loop {
-                load.cluster.request_refresh();
-                sleep(RETRY_BACKOFF).await;
-            }
-        };
-        future::or(exchange, refresh_when_overdue).await
-    }
-
     fn receive(
         &mut self,
         target: &FetchTarget,
@@ -152,15 +116,15 @@ impl Fetcher {
         received_at: Duration,
         routing: &Routing,
     ) -> Result<(), BenchError> {
-        let worker = &self.consumer.worker;
+        let worker = &self.link.consumer.worker;
         let partition = target.partition;
         let load = &*worker.load;
         if data.preferred_read_replica >= 0 {
             let preferred_replica = routing.find_broker(data.preferred_read_replica);
             if preferred_replica.is_some() {
-                self.consumer.set_source(partition, Source { preferred_replica, ..Source::default() });
+                self.link.consumer.set_source(partition, Source { preferred_replica, ..Source::default() });
             } else {
-                self.consumer.retry(partition, "the preferred read replica is unknown");
+                self.link.consumer.retry(partition, "the preferred read replica is unknown");
             }
         }
         let mut position = load.progress.position(partition);
@@ -170,18 +134,9 @@ impl Fetcher {
         }
         position.high_watermark = data.high_watermark;
         let initial_end = position.initial_end;
-        let received_at = load.clock.unix_time(received_at);
-        let latency = |header: &BatchHeader| {
-            if header.base_offset.get() < initial_end {
-                return None;
-            }
-            let send_times = load.send_times.as_ref()?;
-            let timestamp = Duration::from_millis(u64::try_from(header.base_timestamp_ms).ok()?);
-            let (first_due, last_due) = send_times.get(partition, header.crc, timestamp);
-            Some(BatchLatency::until(received_at, first_due, last_due))
-        };
         let count_batch = |header: &BatchHeader, count: RecordCount| {
-            worker.thread.stats().consumed.record(count.records, count.bytes, latency(header));
+            let latency = self.link.consumer.latency(partition, header, initial_end, received_at);
+            worker.thread.stats().consumed.record(count.records, count.bytes, latency);
         };
         let mut ledger = load.verifier.as_ref().map(|verifier| verifier.ledger(partition));
         let records = data.records.as_deref().unwrap_or_default();
@@ -199,20 +154,18 @@ impl Fetcher {
         code: ErrorCode,
         routing: &Routing,
     ) -> Result<(), RequestError> {
-        self.consumer.worker.thread.stats().count_error(code);
+        self.link.consumer.worker.thread.stats().count_error(code);
         if code == ErrorCode::OffsetOutOfRange {
             // A follower may just be lagging, so only the leader can confirm that the offset is out of range.
-            if routing.leaders[target.partition].broker == Some(self.broker)
+            if routing.leaders[target.partition].broker == Some(self.link.broker)
                 && self.reset_offset(target, routing).await?
             {
                 return Ok(());
             }
-        } else if !code.is_retriable() {
-            let name = self.consumer.worker.load.partitions.name(target.partition);
-            return Err(RequestError::Fatal(BenchError::new(format!("failed to fetch from {name}: {code}"))));
+            self.link.consumer.retry(target.partition, code.name());
+            return Ok(());
         }
-        self.consumer.retry(target.partition, code.name());
-        Ok(())
+        Ok(self.link.consumer.retry_unless_fatal(target.partition, code)?)
     }
 
     /// Moves a position to the nearest offset that exists. Returns `false` if it has not moved.
@@ -224,7 +177,7 @@ impl Fetcher {
             (_, Some(end)) if target.offset > end => (end, "records were truncated after they were consumed"),
             _ => return Ok(false),
         };
-        let load = &*self.consumer.worker.load;
+        let load = &*self.link.consumer.worker.load;
         let mut position = load.progress.position(target.partition);
         if position.next_offset == target.offset {
             position.next_offset = offset;
@@ -240,10 +193,10 @@ impl Fetcher {
         timestamp: i64,
         routing: &Routing,
     ) -> io::Result<Option<i64>> {
-        let (topic, partition_index) = self.consumer.worker.load.partitions.locate(target.partition);
+        let (topic, partition_index) = self.link.consumer.worker.load.partitions.locate(target.partition);
         let request = ListOffsetsRequest::for_partition(topic, partition_index, target.leader_epoch, timestamp);
         let request = ListOffsetsRequest { timeout_ms: 10_000, ..request };
-        let result = self.call(&request, Duration::ZERO, routing).await?.into_partition();
+        let result = self.link.call(&request, Duration::ZERO, routing).await?.into_partition();
         Ok(result.filter(|result| result.error_code == 0).map(|result| result.offset))
     }
 }

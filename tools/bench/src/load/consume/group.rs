@@ -1,4 +1,4 @@
-//! Keeps a consumer in a classic consumer group: joins, heartbeats, commits offsets and leaves.
+//! Follows the coordinator of a consumer's group. In a classic group, it joins, heartbeats, commits offsets and leaves.
 //!
 //! The workload decides where consumers start, so offsets that the group has committed earlier are ignored.
 
@@ -17,7 +17,7 @@ use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestPro
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
 
-use super::{Consumer, RETRY_BACKOFF, assignor};
+use super::{Consumer, RETRY_BACKOFF, assignor, share_group};
 use crate::error::BenchError;
 use crate::load::connection::{Connection, REQUEST_TIMEOUT};
 use crate::load::context::Phase;
@@ -29,12 +29,12 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// `auto.commit.interval.ms`.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of requests that do not wait for a rebalance.
-const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(10);
 const PROTOCOL_TYPE: &str = "consumer";
 const ASSIGNOR: &str = "range";
 
 #[derive(Debug, thiserror::Error)]
-enum GroupError {
+pub(super) enum GroupError {
     #[error(transparent)]
     Connection(#[from] io::Error),
     #[error("{0}")]
@@ -43,7 +43,7 @@ enum GroupError {
     Protocol(#[from] WireError),
 }
 
-fn check(code: i16) -> Result<(), GroupError> {
+pub(super) fn check(code: i16) -> Result<(), GroupError> {
     match ErrorCode::from_wire(code) {
         ErrorCode::None => Ok(()),
         code => Err(GroupError::Rejected(code)),
@@ -54,7 +54,7 @@ pub(in crate::load) struct GroupMember {
     consumer: Rc<Consumer>,
     group_id: String,
     member_id: String,
-    /// `None` while the member has to join.
+    /// `None` while the member has to join. A member of a share group has its member epoch here.
     generation: Option<i32>,
 }
 
@@ -75,6 +75,11 @@ impl GroupMember {
                     ErrorCode::NetworkException
                 }
                 Err(GroupError::Rejected(code)) if code.is_retriable() => code,
+                Err(error @ GroupError::Rejected(ErrorCode::GroupMaxSizeReached)) => {
+                    let context =
+                        "--consumers exceeds the brokers' group.max.size, or group.share.max.size for --queue";
+                    return Err(BenchError::with_context(context, error));
+                }
                 Err(error) => return Err(BenchError::with_context(format!("group {}", self.group_id), error)),
             };
             self.consumer.worker.thread.stats().count_error(code);
@@ -91,6 +96,9 @@ impl GroupMember {
     async fn follow_coordinator(&mut self, attempt: usize) -> Result<(), GroupError> {
         let connector = self.consumer.worker.load.connector.clone();
         let coordinator = &mut Connection::open(connector, self.find_coordinator(attempt).await?).await?;
+        if self.consumer.spec().queue.is_some() {
+            return share_group::participate(&self.consumer, coordinator, self.generation.get_or_insert(0)).await;
+        }
         while !self.is_stopping() {
             match self.participate(coordinator).await {
                 Ok(()) => {}

@@ -1,4 +1,5 @@
-//! Consumers. Each runs one `fetcher` task per broker, and a `group` member if it belongs to a group.
+//! Consumers. Each runs one `fetcher` task per broker, and a `group` member if it belongs to a group. In a
+//! `share_group`, that task works through a `queue` instead.
 //!
 //! The fetch positions are in the load's [`Progress`] rather than in the consumers. A rebalance therefore neither skips
 //! nor repeats records, and every violation that verification finds is the cluster's. The modules `session`, `reader`
@@ -7,29 +8,37 @@
 mod assignor;
 mod fetcher;
 mod group;
+mod link;
+mod queue;
 mod reader;
 mod session;
+mod share_group;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use glommio::timer::sleep;
-use sakia_client::ClusterClient;
+use sakia_client::{ClusterClient, share_groups};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::BatchHeader;
+use sakia_protocol::ids::Uuid;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 
 use self::fetcher::Fetcher;
 pub(super) use self::group::GroupMember;
+use self::link::Link;
+use self::queue::QueueFetcher;
 use self::session::FetchTarget;
 use super::cluster::{PartitionTable, Routing};
 use super::connection::Connection;
 use super::context::Phase;
 use super::lock;
 use super::pause::{PauseLog, PausedPartitions};
+use super::stats::BatchLatency;
 use super::worker::Worker;
 use crate::error::BenchError;
 use crate::workload::{ConsumerSpec, StartOffset};
@@ -55,12 +64,14 @@ pub(super) struct Progress {
     acknowledged_ends: Vec<AtomicI64>,
     /// The group generation in which each consumer has its assignment.
     generations: Mutex<Vec<Option<i32>>>,
+    /// The members of a share group hold a clone for each delivery whose acceptance is not confirmed yet.
+    deliveries: Arc<()>,
     /// Takes the consumers' pauses if the load reports those of its producers.
     unreported_pauses: Mutex<PauseLog>,
 }
 
 impl Progress {
-    /// Asks the leaders for the offsets at which to start.
+    /// Asks the leaders for the offsets at which to start, and gives them to the share group if there is one.
     pub(super) fn fetch(
         client: &mut ClusterClient,
         spec: &ConsumerSpec,
@@ -72,6 +83,10 @@ impl Progress {
             StartOffset::Earliest => client.topic_offsets(&topics, EARLIEST)?,
             StartOffset::Latest => ends.clone(),
         };
+        if let (Some(group), Some(_)) = (&spec.group, spec.queue) {
+            let reset = client.on_coordinator(group, |it| share_groups::reset_offsets(it, group, &starts));
+            reset.map_err(|error| BenchError::with_context("failed to create the share group for --queue", error))?;
+        }
         let mut positions = Vec::new();
         for partition in 0..table.count() {
             let (topic, index) = table.locate(partition);
@@ -112,8 +127,15 @@ impl Progress {
         lock(&self.positions[partition])
     }
 
+    /// Moves a position forward. The members of a share group receive their records in any order.
+    fn advance(&self, partition: usize, next_offset: i64) {
+        let mut position = self.position(partition);
+        position.next_offset = position.next_offset.max(next_offset);
+    }
+
     pub(super) fn has_caught_up(&self) -> bool {
         self.positions.iter().map(lock).all(|position| position.next_offset >= position.initial_end)
+            && Arc::strong_count(&self.deliveries) == 1
     }
 
     /// Returns a number that changes when any consumer makes progress.
@@ -139,13 +161,17 @@ struct Source {
 pub(super) struct Consumer {
     worker: Worker,
     index: usize,
+    /// A member of a share group chooses its own ID.
+    share_member_id: String,
     assignment: RefCell<BTreeMap<usize, Source>>,
     paused: RefCell<PausedPartitions>,
 }
 
 impl Consumer {
     pub(super) fn new(worker: Worker, index: usize) -> Self {
-        let consumer = Self { worker, index, assignment: RefCell::default(), paused: RefCell::default() };
+        let share_member_id = Uuid::from_bytes(fastrand::u128(..).to_be_bytes()).to_string();
+        let consumer =
+            Self { worker, index, share_member_id, assignment: RefCell::default(), paused: RefCell::default() };
         if consumer.spec().group.is_none() {
             consumer.assign((index..consumer.worker.load.partitions.count()).step_by(consumer.spec().consumers));
         }
@@ -175,8 +201,11 @@ impl Consumer {
         loop {
             let routing = load.cluster.routing();
             for broker in fetchers.len()..routing.brokers.len() {
-                let fetcher = Fetcher::new(Rc::clone(&self), broker, connections.remove(&broker));
-                fetchers.push(self.worker.spawn_task(fetcher.run()));
+                let link = Link { consumer: Rc::clone(&self), broker, connection: connections.remove(&broker) };
+                fetchers.push(match self.spec().queue {
+                    Some(acks) => self.worker.spawn_task(QueueFetcher::new(link, acks).run()),
+                    None => self.worker.spawn_task(Fetcher::new(link).run()),
+                });
             }
             self.review_pauses(&routing)?;
             sleep(RETRY_BACKOFF).await;
@@ -220,6 +249,30 @@ impl Consumer {
             self.paused.borrow_mut().pause(self.pause_log(), partition, now, cause);
             load.cluster.request_refresh();
         }
+    }
+
+    fn retry_unless_fatal(&self, partition: usize, code: ErrorCode) -> Result<(), BenchError> {
+        if !code.is_retriable() {
+            let name = self.worker.load.partitions.name(partition);
+            return Err(BenchError::new(format!("failed to fetch from {name}: {code}")));
+        }
+        self.retry(partition, code.name());
+        Ok(())
+    }
+
+    /// Returns the time from the sending of a batch's records until `received_at`, if this load has produced them.
+    fn latency(
+        &self,
+        partition: usize,
+        header: &BatchHeader,
+        initial_end: i64,
+        received_at: Duration,
+    ) -> Option<BatchLatency> {
+        let load = &*self.worker.load;
+        let send_times = load.send_times.as_ref().filter(|_| header.base_offset.get() >= initial_end)?;
+        let timestamp = Duration::from_millis(u64::try_from(header.base_timestamp_ms).ok()?);
+        let (first_due, last_due) = send_times.get(partition, header.crc, timestamp);
+        Some(BatchLatency::until(load.clock.unix_time(received_at), first_due, last_due))
     }
 
     fn resume(&self, partition: usize) {
