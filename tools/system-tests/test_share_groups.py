@@ -1,7 +1,9 @@
-"""Share groups (KIP-932), with librdkafka's share consumer and Kafka's tools."""
+"""Share groups (KIP-932), with librdkafka's share consumer, Kafka's tools and Spring."""
 
 import collections
 import contextlib
+import json
+import re
 import time
 
 import pytest
@@ -11,7 +13,10 @@ from recordings import RecordedCluster
 from support.cluster import BROKERS, CommandError
 from support.confluent import read_topic, run_abandonable
 from support.console import ConsoleClient
+from support.downloads import maven_jars
+from support.java_tools import JAVA, JAVA_DIR, JAVA_VARIABLES, JVM
 from support.restore import TwoBrokerCluster, lose_all_disks, restore_with_loss_and_start, wait_for_backups
+from support.three_zones import ZONES, ThreeZoneCluster
 from support.wait import eventually, wait_for
 
 TIMEOUT = 60
@@ -43,8 +48,10 @@ def send(cluster, topic, jobs, partitions=1):
 
 
 @contextlib.contextmanager
-def open_member(cluster, name):
+def open_member(cluster, name, zone=None):
     config = {"bootstrap.servers": cluster.bootstrap, "group.id": name, "share.acknowledgement.mode": "explicit"}
+    if zone:
+        config["client.id"] = f"worker,az=az{zone}"
     member = ShareConsumer(config | {"log_level": 0, "fetch.wait.max.ms": 100})
     member.subscribe([name])
     try:
@@ -96,7 +103,13 @@ def test_members_share_a_partition_and_failed_jobs_reach_the_dead_letter_queue(c
         wait_for("the lag to end", lambda: lag(cluster, "jobs") == 0, TIMEOUT)
         described = cluster.admin("group", "describe", "jobs")
         assert (described["type"], len(described["members"])) == ("share", 2)
-        assert "Share protocol" in ConsoleClient(cluster).page("/group", id="jobs")
+        wait_for(
+            "both members",
+            lambda: len(cluster.admin("group", "describe", "jobs")["partitions"][0]["members"]) == 2,
+            TIMEOUT,
+        )
+        page = ConsoleClient(cluster).page("/group", id="jobs")
+        assert "Share protocol" in page and "and 1 more" in page
     letters = {it.value(): dict(it.headers())["__dlq.errors.delivery.count"] for it in read_topic(cluster, "dlq.jobs")}
     assert letters == {b"7": b"1", b"42": b"3"}
 
@@ -120,6 +133,9 @@ def test_group_command_shows_the_lag_and_moves_and_deletes_the_offsets(cluster):
             cluster.admin("group", "seek", "replayed", "--to", 4, "--yes")
     cluster.admin("group", "seek", "replayed", "--to", 4, "--yes")
     assert {it["group"]: it["total_lag"] for it in cluster.admin("group", "list")}["replayed"] == 6
+    cluster.admin("group", "seek", "copied", "--to-group", "replayed", "--yes")
+    copied = cluster.admin("group", "describe", "copied")
+    assert (copied["type"], copied["total_lag"]) == ("share", 6)
     wait_for("the metric", lambda: cluster.metric_by_label("sakia_group_lag_offsets", "group").get("replayed") == 6, 70)
     with open_member(cluster, "replayed") as member:
         assert deliveries([member], 6) == once(range(4, 10))
@@ -219,3 +235,68 @@ def test_large_batch_is_delivered_while_another_partition_has_a_backlog(sandbox)
     with open_member(cluster, "large") as member:
         jobs = (job for job, _ in work([member], lambda: False))
         assert next(position for position, job in enumerate(jobs) if job == 1) < 25_000
+
+
+@pytest.mark.full
+def test_spring_share_listener_finishes_every_job(sandbox, cluster):
+    create_queue(cluster, "spring", partitions=2)
+    send(cluster, "spring", range(100), partitions=2)
+    command = [*JVM, "-cp", f"{maven_jars('spring')}/*", JAVA_DIR / "SpringWorker.java", cluster.bootstrap]
+    worker = sandbox.spawn("spring", command, JAVA_VARIABLES)
+    wait_for("the group to finish", lambda: worker.assert_running() or lag(cluster, "spring") == 0, 120, CommandError)
+    assert once(map(int, re.findall(r"received job (\d+)", worker.log()))) == once(range(100))
+
+
+@pytest.mark.full
+def test_performance_and_verifiable_tools_of_kafka_receive_every_record(sandbox, cluster, kafka_tools):
+    create_queue(cluster, "tools", partitions=3)
+    cluster.admin("config", "alter", "--group", "verified", "share.auto.offset.reset=earliest")
+    send(cluster, "tools", range(3000), partitions=3)
+    tool = kafka_tools.connected_to(cluster.bootstrap)
+    report = tool(
+        "ShareConsumerPerformance", "--topic", "tools", "--group", "tools", "--num-records", 3000, "--threads", 2
+    )
+    header, *_, row = ([field.strip() for field in line.split(",")] for line in report.splitlines())
+    assert dict(zip(header, row, strict=True))["data.consumed.in.nMsg"] == "3000"
+    options = ["--topic", "tools", "--group-id", "verified", "--max-messages", 3000, "--acknowledgement-mode", "sync"]
+    command = [*JAVA, "org.apache.kafka.tools.VerifiableShareConsumer", "--bootstrap-server", cluster.bootstrap]
+    verifier = sandbox.spawn("verifier", [*command, *options], JAVA_VARIABLES)
+
+    def acknowledged():
+        events = (json.loads(line) for line in verifier.log().splitlines() if line.endswith("}"))
+        return sum(it["count"] for it in events if it["name"] == "offsets_acknowledged" and it["success"])
+
+    wait_for("the acknowledgements", lambda: acknowledged() == 3000, TIMEOUT)
+    assert lag(cluster, "verified") == 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("relays", "zones", "crossing"),
+    [("false", ZONES * 2, (0, 0.1)), ("true", ZONES * 2, (0, 0.1)), ("true", [1], (0.6, 0.75))],
+)
+def test_records_cross_zones_only_if_the_zone_of_their_leader_has_no_member(sandbox, relays, zones, crossing):
+    cluster = ThreeZoneCluster(sandbox, CONFIG | {"remote.wal.relay.enable": relays}).start_all()
+    create_queue(cluster, "zonal", partitions=12)
+    with contextlib.ExitStack() as stack:
+        members = [stack.enter_context(open_member(cluster, "zonal", zone)) for zone in zones]
+
+        def is_balanced():
+            assigned = [it["member"] for it in cluster.admin("group", "describe", "zonal")["partitions"]]
+            return set(collections.Counter(assigned).values()) == {12 // len(members)} and None not in assigned
+
+        wait_for(
+            "the assignment", lambda: all(not it.poll(0.1) for it in members) and is_balanced(), TIMEOUT, CommandError
+        )
+        send(cluster, "zonal", range(12_000), partitions=12)
+        assert deliveries(members, 12_000) == once(range(12_000))
+
+    def share():
+        crossed = cluster.metric_by_label("sakia_client_cross_zone_bytes_total", "cause", ZONES).get("fetch", 0)
+        return (
+            crossed / cluster.metric_by_label("kafka_server_brokertopicmetrics_bytesout_total", "topic", ZONES)["zonal"]
+        )
+
+    time.sleep(3)
+    print(f"{share():.1%} of the delivered bytes have crossed a zone")
+    assert crossing[0] <= share() <= crossing[1]

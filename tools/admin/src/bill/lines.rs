@@ -82,7 +82,8 @@ impl Bill {
             )),
             Item::Consumers => Some(
                 "These consumers' zones are known, but they read in their own zone only if the partition has an \
-                 in-sync replica there. Give their topics a replica in every zone."
+                 in-sync replica there. Give their topics a replica in every zone. A share group reads only from \
+                 leaders, so run its members in every zone."
                     .to_owned(),
             ),
             Item::Other => None,

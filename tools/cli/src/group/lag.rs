@@ -27,19 +27,22 @@ pub(super) struct PartitionLag {
     /// `None` if the partition no longer exists or has no leader.
     log_end_offset: Option<i64>,
     lag: Option<i64>,
-    /// In a share group, this is the last of the partition's members.
+    /// The first of `members`.
     member: Option<String>,
+    /// Only a share group assigns a partition to several.
+    members: Vec<String>,
 }
 
 impl PartitionLag {
-    fn new(key: &TopicPartition, progress: &Progress, ends: &PartitionOffsets, member: Option<String>) -> Self {
+    fn new(key: &TopicPartition, progress: &Progress, ends: &PartitionOffsets, members: Vec<String>) -> Self {
         Self {
             topic: key.0.clone(),
             partition: key.1,
             current_offset: progress.offsets.get(key).copied(),
             log_end_offset: ends.get(key).copied(),
             lag: progress.lag(key, ends),
-            member,
+            member: members.first().cloned(),
+            members,
         }
     }
 }
@@ -51,13 +54,15 @@ pub(super) fn fetch(
     bootstrap: &Bootstrap,
 ) -> Result<Vec<PartitionLag>, CliError> {
     let progress = Progress::read(coordinator, &group.group_id, group.group_type)?;
-    let mut assignees = BTreeMap::new();
+    let mut assignees: BTreeMap<TopicPartition, Vec<String>> = BTreeMap::new();
     for member in &group.members {
-        assignees.extend(member.partitions().into_iter().map(|partition| (partition, member.member_id.clone())));
+        for partition in member.partitions() {
+            assignees.entry(partition).or_default().push(member.member_id.clone());
+        }
     }
     let partitions: BTreeSet<&TopicPartition> = progress.offsets.keys().chain(assignees.keys()).collect();
     let end_offsets = end_offsets(bootstrap, &partitions)?;
-    let row = |key| PartitionLag::new(key, &progress, &end_offsets, assignees.get(key).cloned());
+    let row = |key| PartitionLag::new(key, &progress, &end_offsets, assignees.get(key).cloned().unwrap_or_default());
     Ok(partitions.into_iter().map(row).collect())
 }
 
@@ -92,7 +97,11 @@ pub(super) fn to_text(lags: &[PartitionLag]) -> String {
     let header = ["topic", "partition", "current offset", "log end offset", "lag", "member"];
     let rows = lags.iter().map(|lag| {
         let [current, end, behind] = [lag.current_offset, lag.log_end_offset, lag.lag].map(or_none);
-        row([&lag.topic, &lag.partition, &current, &end, &behind, &or_none(lag.member.as_deref())])
+        let members = match &lag.members[..] {
+            [first, others @ ..] if !others.is_empty() => format!("{first} and {} more", others.len()),
+            _ => or_none(lag.member.as_deref()),
+        };
+        row([&lag.topic, &lag.partition, &current, &end, &behind, &members])
     });
     format!("{}total lag: {}\n", table(&header, rows), or_none(total(lags)))
 }
@@ -105,11 +114,8 @@ mod tests {
     fn lag_is_unknown_if_either_offset_is_unknown() {
         let key = ("t".to_owned(), 0);
         let offsets = |offset: Option<i64>| PartitionOffsets::from_iter(offset.map(|offset| (key.clone(), offset)));
-        let row = |current, end| {
-            let mut progress = Progress::default();
-            progress.offsets = offsets(current);
-            PartitionLag::new(&key, &progress, &offsets(end), None)
-        };
+        let row =
+            |current, end| PartitionLag::new(&key, &Progress::committed(offsets(current)), &offsets(end), Vec::new());
         assert_eq!(row(Some(3), Some(10)).lag, Some(7));
         assert_eq!(row(Some(10), Some(9)).lag, Some(0));
         assert_eq!((row(None, Some(9)).lag, row(Some(1), None).lag), (None, None));

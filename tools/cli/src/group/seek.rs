@@ -29,7 +29,7 @@ Examples:
 #[derive(Args)]
 #[command(group(ArgGroup::new("target").required(true).args(["to", "shift", "to_group"])))]
 pub struct SeekArgs {
-    /// Group id. A consumer group is created if the group does not exist
+    /// Group id. A group that does not exist is created as a consumer group, or with the type of --to-group
     group: String,
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true, help = format!("Move to {}", position::SYNTAX))]
     to: Option<Position>,
@@ -70,11 +70,13 @@ pub(super) fn run(args: &SeekArgs) -> Result<(), CliError> {
     let format = args.connection.output.format();
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, RETRY_TIMEOUT)?;
     let Progress { is_share, offsets: committed, .. } = Progress::find(&mut cluster, group)?;
+    let other = args.to_group.as_ref().map(|other| Progress::find(&mut cluster, other)).transpose()?;
+    let is_share = is_share || (committed.is_empty() && other.as_ref().is_some_and(|other| other.is_share));
     match check_inactive(&mut cluster, group) {
         Err(error) if args.dry_run => eprintln!("warning: {error}"),
         result => result?,
     }
-    let changes = plan(&mut cluster, &committed, args)?;
+    let changes = plan(&mut cluster, &committed, other.as_ref().map_or(&committed, |other| &other.offsets), args)?;
     if format == OutputFormat::Text {
         output::write(&to_text(&changes))?;
     }
@@ -98,10 +100,10 @@ pub(super) fn run(args: &SeekArgs) -> Result<(), CliError> {
 fn plan(
     cluster: &mut ClusterClient,
     committed: &PartitionOffsets,
+    base: &PartitionOffsets,
     args: &SeekArgs,
 ) -> Result<Vec<OffsetChange>, CliError> {
     let source = args.to_group.as_ref().unwrap_or(&args.group);
-    let base = if args.to_group.is_some() { Progress::find(cluster, source)?.offsets } else { committed.clone() };
     let no_offsets = |remedy: &str| CliError::failed(format!("group {source} has no committed offsets{remedy}"));
     let topics = if args.topics.is_empty() { topic_names(base.keys()) } else { args.topics.clone() };
     if topics.is_empty() {
@@ -123,7 +125,7 @@ fn plan(
     let ranges = LogRanges::fetch(cluster, &partitions, Isolation::ReadUncommitted)?;
     let targets = match args.to {
         Some(position) => ranges.resolve(cluster, position)?,
-        None => base,
+        None => base.clone(),
     };
     let changes = ranges.by_partition.iter().map(|(partition, range)| {
         let requested = match args.to {

@@ -54,6 +54,8 @@ struct PartitionRow<'a> {
     is_below_start: bool,
     client_id: Option<&'a str>,
     host: Option<&'a str>,
+    /// The number of further members, with which a share group reads the partition.
+    other_members: usize,
 }
 
 #[derive(Serialize)]
@@ -76,7 +78,7 @@ struct GroupPartition<'a> {
     topic: &'a Arc<TopicMetadata>,
     /// The offset, and the entry that has it.
     committed: Option<(i64, &'a TopicOffsets)>,
-    member: Option<&'a MemberDescription>,
+    members: Vec<&'a MemberDescription>,
 }
 
 impl GroupPartition<'_> {
@@ -119,8 +121,9 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
                 .committed
                 .zip(log)
                 .is_some_and(|((offset, _), log)| offset < log.log_start_offset),
-            client_id: partition.member.map(|member| member.client_id.as_str()),
-            host: partition.member.map(|member| member.client_host.as_str()),
+            client_id: partition.members.first().map(|member| member.client_id.as_str()),
+            host: partition.members.first().map(|member| member.client_host.as_str()),
+            other_members: partition.members.len().saturating_sub(1),
         }
     });
     let mut rows: Vec<PartitionRow<'_>> = rows.collect();
@@ -201,15 +204,15 @@ fn group_partitions<'a>(
     for entry in &offsets.0 {
         let topic = &entry.topic;
         for &(index, offset) in &entry.partitions {
-            let partition = GroupPartition { topic, committed: Some((offset, entry)), member: None };
+            let partition = GroupPartition { topic, committed: Some((offset, entry)), members: Vec::new() };
             partitions.insert((topic.name.as_str(), index), partition);
         }
     }
     for (member, assignment) in members.iter().zip(assignments) {
         for (topic, indexes) in assignment {
             for &index in indexes {
-                let uncommitted = GroupPartition { topic, committed: None, member: None };
-                partitions.entry((topic.name.as_str(), index)).or_insert(uncommitted).member = Some(member);
+                let uncommitted = GroupPartition { topic, committed: None, members: Vec::new() };
+                partitions.entry((topic.name.as_str(), index)).or_insert(uncommitted).members.push(member);
             }
         }
     }
