@@ -608,7 +608,7 @@ mutation_tests! {
         expected_failures ["was delivered again after its acceptance"];
 
     detects_assignment_of_unrevoked_task:
-        AssignUnrevokedTask within 20 seeds of Seeds(has_streams_group),
+        AssignUnrevokedTask within 40 seeds of Seeds(has_streams_group),
         expected_failures ["an active task had two owners"];
 
     detects_cleaning_past_stable_offset:

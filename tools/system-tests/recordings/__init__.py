@@ -6,20 +6,21 @@ change or replace an archive; `SHA256SUMS` lists them all.
 """
 
 import contextlib
+import functools
 import hashlib
 import json
 import subprocess
 import time
 from pathlib import Path
 
-from confluent_kafka import OFFSET_BEGINNING, KafkaError, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from differential.session import Session
 from support.cluster import CONTROLLER, RemoteWalCluster
 from support.confluent import open_consumer
 from support.environment import require_program
-from support.wait import eventually
+from support.wait import eventually, wait_for
 
 DIRECTORY = Path(__file__).parent
 RECORDINGS = sorted(path.name.removesuffix(".tar.xz") for path in DIRECTORY.glob("*.tar.xz"))
@@ -227,7 +228,9 @@ class RecordedCluster(RemoteWalCluster):
                 middles = [
                     TopicPartition(*key, log[len(log) // 2].timestamp()[1]) for key, log in messages.items() if log
                 ]
-                for found in consumer.offsets_for_times(middles, 30):
+                # A stand-in may return its partition at this moment, and librdkafka does not repeat the lookup.
+                look_up = functools.partial(consumer.offsets_for_times, middles, 30)
+                for found in wait_for("the offsets by timestamp", look_up, TIMEOUT, KafkaException):
                     logs[f"{found.topic}-{found.partition}"][f"{level} by timestamp"] = found.offset
         return logs
 
