@@ -13,3 +13,9 @@ pub trait Request: Decode + Encode {
     const KEY: ApiKey;
     type Response: Decode + Encode;
 }
+
+/// Returns the epoch of the request that follows one with `epoch` in a fetch session or a share session. It wraps around
+/// to 1, because smaller epochs open or close a session.
+pub fn next_session_epoch(epoch: i32) -> i32 {
+    epoch.checked_add(1).unwrap_or(1)
+}

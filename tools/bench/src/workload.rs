@@ -146,7 +146,7 @@ pub struct ConsumerSpec {
     pub consumers: usize,
     /// The consumer group to join. `None` assigns the partitions without a group.
     pub group: Option<String>,
-    /// If this is set, the group is a share group (KIP-932), whose members accept all records in this way.
+    /// `Some` makes the group a share group (KIP-932), and says how its members acknowledge their records.
     pub queue: Option<QueueAcks>,
     /// `max.poll.records` of the members of a share group.
     pub poll_records: i32,

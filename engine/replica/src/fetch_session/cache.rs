@@ -16,6 +16,7 @@ use sakia_io::Instant;
 use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_metrics::{Counter, Gauge};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::next_session_epoch;
 use sakia_protocol::fetch_view::FetchView;
 use sakia_security::Principal;
 
@@ -160,7 +161,7 @@ impl FetchSessionCache {
             return Err(ErrorCode::FetchSessionTopicIdError);
         }
         let session = slot.session.take().ok_or(ErrorCode::InvalidFetchSessionEpoch)?;
-        slot.epoch = next_epoch(epoch);
+        slot.epoch = next_session_epoch(epoch);
         Ok((FetchKind::Incremental { id }, session))
     }
 
@@ -205,7 +206,7 @@ impl FetchSessionCache {
                     partitions: session.len(),
                     session: Some(session),
                     owner: principal.clone(),
-                    epoch: next_epoch(INITIAL_EPOCH),
+                    epoch: next_session_epoch(INITIAL_EPOCH),
                     uses_topic_ids,
                     created_at: now,
                     last_used: now,
@@ -338,9 +339,4 @@ pub fn is_full_fetch(request: &FetchView) -> bool {
 /// Returns whether a request neither asks for a session nor closes one.
 pub fn is_sessionless_fetch(request: &FetchView) -> bool {
     request.session_epoch() == FINAL_EPOCH && request.session_id() == NO_SESSION_ID
-}
-
-/// Returns the epoch that follows `epoch`. It wraps around to 1, because smaller epochs denote full requests.
-pub(super) fn next_epoch(epoch: i32) -> i32 {
-    epoch.checked_add(1).unwrap_or(1)
 }

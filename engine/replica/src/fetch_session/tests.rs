@@ -11,6 +11,7 @@ use sakia_io::Instant;
 use sakia_metrics::Registry;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::next_session_epoch;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::fetch_view::{FetchReplica, FetchView};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
@@ -20,7 +21,7 @@ use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, FollowerFetc
 use sakia_replication::fetch_session::SessionPartition;
 use sakia_security::Principal;
 
-use super::cache::{EVICTION_AGE, next_epoch};
+use super::cache::EVICTION_AGE;
 use super::consumer::PARTITION_BYTES;
 use super::*;
 use crate::partition::messages::{ConsumerReadResult, NextRead, PartitionRead, ReadStatus, ReplicaReadResult};
@@ -265,7 +266,7 @@ fn request_that_does_not_continue_its_session_is_rejected() {
     assert_eq!(broker.resume(id, 3), Err(ErrorCode::FetchSessionIdNotFound), "a full request closes the session");
     assert_eq!(broker.fetch(&request(next, -1, 0..0)).unwrap().id, NO_SESSION_ID);
     assert_eq!(broker.metrics(), [0, 0, 0]);
-    assert_eq!(next_epoch(i32::MAX), 1);
+    assert_eq!(next_session_epoch(i32::MAX), 1);
 }
 
 #[test]

@@ -53,7 +53,8 @@ pub struct ShareCall {
 pub enum ShareOrigin {
     /// A member that has no relay in this broker's zone.
     Direct,
-    /// A member in this broker's zone, which may take it for the leader of partitions that it only relays.
+    /// A member in this broker's zone. Its metadata may name this broker as the leader of partitions that are led in
+    /// another zone, and this broker relays the requests for those.
     SameZone(RelayedClient),
     /// A relay. The receiver completes when the fetch must stop waiting, because another leader has returned records.
     Relay(OneshotReceiver<()>),

@@ -15,6 +15,7 @@ use sakia_coordinator::share::leader::{
 use sakia_io::{TaskPriority, random_u64, spawn};
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::next_session_epoch;
 use sakia_protocol::batch::check_replicated;
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
@@ -29,8 +30,9 @@ use super::{ShareFetchManager, ShareSessionCount};
 
 const SHARE_FETCH_VERSION: i16 = 2;
 
-/// How long a leader may take beyond the wait of a fetch, or after an interruption. The records of the other leaders are
-/// locked meanwhile, so this is well below the default of `group.share.min.record.lock.duration.ms`.
+/// The timeout of a request to a leader, in addition to the request's `max_wait`. While the relay waits for one leader,
+/// the records that the other leaders have returned are locked but not yet delivered. The timeout is therefore well below
+/// the shortest lock, `group.share.min.record.lock.duration.ms`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most that a relay fetches at once, apart from one batch. No budget counts it until the member's response does.
@@ -151,7 +153,7 @@ impl Upstream {
         let max_wait = part.fetch.as_ref().map_or(Duration::ZERO, |fetch| fetch.max_wait);
         self.is_waiting.set(request.max_records > 0);
         let response = self.peer.call(&request, SHARE_FETCH_VERSION, max_wait + RESPONSE_TIMEOUT).await;
-        if self.next_epoch.get() == next_epoch(request.share_session_epoch) {
+        if self.next_epoch.get() == next_session_epoch(request.share_session_epoch) {
             self.is_waiting.set(false);
         }
         match response {
@@ -171,7 +173,7 @@ impl Upstream {
     }
 
     fn next_request(&self, part: &UpstreamRequest) -> ShareFetchRequest {
-        let epoch = self.next_epoch.replace(next_epoch(self.next_epoch.get()));
+        let epoch = self.next_epoch.replace(next_session_epoch(self.next_epoch.get()));
         let mut known = self.partitions.borrow_mut();
         let wanted = part.fetch.as_ref().map_or_else(|| known.clone(), |fetch| fetch.added.iter().copied().collect());
         let mut listed: BTreeMap<_, &[Acknowledgement]> = wanted.iter().map(|key| (*key, &[][..])).collect();
@@ -200,10 +202,6 @@ impl Upstream {
         *known = wanted;
         request
     }
-}
-
-fn next_epoch(epoch: i32) -> i32 {
-    epoch.checked_add(1).unwrap_or(1)
 }
 
 fn to_topics(partitions: &BTreeMap<TopicIdPartition, &[Acknowledgement]>) -> Vec<FetchTopic> {

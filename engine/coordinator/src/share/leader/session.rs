@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::next_session_epoch;
 use sakia_protocol::ids::TopicIdPartition;
 
 use super::messages::ShareRequest;
@@ -113,7 +114,7 @@ impl Sessions {
                 turns: 0,
             }
         });
-        session.next_epoch = request.session_epoch.checked_add(1).unwrap_or(1);
+        session.next_epoch = next_session_epoch(request.session_epoch);
         let mut change = SessionChange::default();
         if request.session_epoch == OPEN_EPOCH {
             session.connection_id = request.connection_id;

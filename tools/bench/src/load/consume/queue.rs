@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use glommio::timer::sleep;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::next_session_epoch;
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::messages::share_acknowledge::{
     self, AcknowledgePartition, AcknowledgeTopic, ShareAcknowledgeRequest,
@@ -62,7 +63,7 @@ struct Session {
 
 impl Session {
     fn take_epoch(&mut self) -> i32 {
-        let next = self.next_epoch.checked_add(1).unwrap_or(1);
+        let next = next_session_epoch(self.next_epoch);
         std::mem::replace(&mut self.next_epoch, next)
     }
 }

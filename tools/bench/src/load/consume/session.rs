@@ -1,5 +1,6 @@
 //! The client side of an incremental fetch session (KIP-227).
 
+use sakia_protocol::api::next_session_epoch;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
 
 use crate::load::cluster::PartitionTable;
@@ -70,7 +71,7 @@ impl FetchSession {
             *self = Self { full_requests: self.full_requests + 1, ..Self::default() };
         } else {
             self.id = session_id;
-            self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+            self.epoch = next_session_epoch(self.epoch);
             self.known = targets;
         }
     }
