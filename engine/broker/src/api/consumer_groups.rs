@@ -1,16 +1,14 @@
 //! Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe (KIP-848) by routing them to the group's coordinator.
 
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
-use sakia_metadata::acl::ResourceType;
 use sakia_network::connection::Request;
-use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::consumer_group_describe::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse};
 use sakia_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
 
 use super::ApiContext;
-use super::authorization::supported_operations;
+use super::authorization::group_operations;
 use super::groups::call_modern_group;
 use super::repeats::respond_to_each;
 
@@ -36,9 +34,7 @@ pub(super) async fn describe(
             GroupResponse::ConsumerDescribe(group) => group,
             other => unreachable!("unexpected response to ConsumerGroupDescribe: {other:?}"),
         };
-        if body.include_authorized_operations && group.error_code == ErrorCode::None.code() {
-            group.authorized_operations = supported_operations(true, ResourceType::Group);
-        }
+        group.authorized_operations = group_operations(body.include_authorized_operations, group.error_code);
         group
     };
     let groups = respond_to_each(body.group_ids, request.api_version, String::clone, describe).await;

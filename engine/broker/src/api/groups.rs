@@ -9,7 +9,6 @@ use sakia_coordinator::group::modern::Rejection;
 use sakia_coordinator::group::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
 use sakia_io::{maybe_yield, oneshot, random_bytes};
 use sakia_metadata::Image;
-use sakia_metadata::acl::ResourceType;
 use sakia_metadata::feature::SHARE_AND_STREAMS_LEVEL;
 use sakia_network::connection::Request;
 use sakia_network::handler_memory::INLINE_ELEMENTS_MAX;
@@ -24,7 +23,7 @@ use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListGroupsRespons
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use sakia_replica::coordinators::{CoordinatorRequest, led_partitions};
 
-use super::authorization::supported_operations;
+use super::authorization::group_operations;
 use super::find_coordinator::offsets_partition;
 use super::repeats::respond_to_each;
 use super::{ApiContext, deduplicate_by};
@@ -249,9 +248,7 @@ pub(super) async fn handle_describe_groups(
             GroupResponse::Describe(group) => group,
             other => unreachable!("unexpected response to DescribeGroups: {other:?}"),
         };
-        if body.include_authorized_operations && group.error_code == ErrorCode::None.code() {
-            group.authorized_operations = supported_operations(true, ResourceType::Group);
-        }
+        group.authorized_operations = group_operations(body.include_authorized_operations, group.error_code);
         group
     };
     let groups = respond_to_each(body.groups, request.api_version, String::clone, describe).await;

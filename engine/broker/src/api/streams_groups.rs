@@ -2,7 +2,6 @@
 
 use sakia_coordinator::group::streams::status::report_creation_failures;
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
-use sakia_metadata::acl::ResourceType;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::streams_group_describe::{StreamsGroupDescribeRequest, StreamsGroupDescribeResponse};
@@ -10,7 +9,7 @@ use sakia_protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatReq
 use sakia_replica::cluster::messages::{ControlMessage, TopicRequester};
 
 use super::ApiContext;
-use super::authorization::supported_operations;
+use super::authorization::group_operations;
 use super::groups::call_modern_group;
 use super::repeats::respond_to_each;
 
@@ -48,11 +47,9 @@ pub(super) async fn describe(
             GroupResponse::StreamsDescribe(group) => *group,
             other => unreachable!("unexpected response to StreamsGroupDescribe: {other:?}"),
         };
-        if group.error_code == ErrorCode::None.code() {
-            group.authorized_operations = supported_operations(body.include_authorized_operations, ResourceType::Group);
-            if body.include_topology_description {
-                group.topology_description_status = NO_TOPOLOGY_DESCRIPTION;
-            }
+        group.authorized_operations = group_operations(body.include_authorized_operations, group.error_code);
+        if body.include_topology_description && group.error_code == ErrorCode::None.code() {
+            group.topology_description_status = NO_TOPOLOGY_DESCRIPTION;
         }
         group
     };

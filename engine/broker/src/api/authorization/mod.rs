@@ -270,6 +270,11 @@ pub(super) fn supported_operations(is_requested: bool, resource_type: ResourceTy
     if is_requested { OperationSet::ALL.to_wire(resource_type) } else { OPERATIONS_NOT_REQUESTED }
 }
 
+/// Returns [`supported_operations`] for a described group. As in Kafka, a group with an error reports none.
+pub(super) fn group_operations(is_requested: bool, error_code: i16) -> i32 {
+    supported_operations(is_requested && error_code == ErrorCode::None.code(), ResourceType::Group)
+}
+
 fn denial_code(resource_type: ResourceType) -> i16 {
     let error = match resource_type {
         ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,

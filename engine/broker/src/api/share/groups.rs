@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_coordinator::share::UNKNOWN_START_OFFSET;
-use sakia_metadata::acl::ResourceType;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicId};
@@ -24,7 +23,7 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_replica::coordinators::share::ShareProgress;
 use sakia_replica::pacing::pace;
 
-use crate::api::authorization::supported_operations;
+use crate::api::authorization::group_operations;
 use crate::api::client_zone::ConnectionZone;
 use crate::api::groups::call_modern_group;
 use crate::api::repeats::respond_to_each;
@@ -56,8 +55,7 @@ pub(in crate::api) async fn describe(
             GroupResponse::ShareDescribe(group) => group,
             other => unreachable!("unexpected response to ShareGroupDescribe: {other:?}"),
         };
-        let is_requested = body.include_authorized_operations && group.error_code == ErrorCode::None.code();
-        group.authorized_operations = supported_operations(is_requested, ResourceType::Group);
+        group.authorized_operations = group_operations(body.include_authorized_operations, group.error_code);
         group
     };
     let groups = respond_to_each(body.group_ids, request.api_version, String::clone, describe).await;
