@@ -206,7 +206,7 @@ async fn convert(
     let log_start_offset = match data.error {
         ErrorCode::None => data.log_start_offset,
         ErrorCode::OffsetOutOfRange => query_offset(replicas, request.id, OffsetQuery::LogStart).await?,
-        error => return Err(member_error(error)),
+        error => return Err(error),
     };
     let is_committed = isolation == Isolation::ReadCommitted;
     let readable_end = if is_committed { data.last_stable_offset } else { data.high_watermark };
@@ -227,15 +227,7 @@ pub(super) async fn query_offset(
 ) -> Result<Option<Offset>, ErrorCode> {
     match replicas.query_offset(id.partition, Some(id.leader_epoch), query).await {
         OffsetQueryResult::Offset { offset, .. } => Ok(offset),
-        OffsetQueryResult::Error(error) => Err(member_error(error.code)),
+        OffsetQueryResult::Error(error) => Err(error.code),
         OffsetQueryResult::Epoch(_) => unreachable!("a share group does not query epochs"),
-    }
-}
-
-/// Share consumers know only some of the errors of a fetch, and fail on the others. They retry on these.
-fn member_error(error: ErrorCode) -> ErrorCode {
-    match error {
-        ErrorCode::CorruptMessage | ErrorCode::KafkaStorageError | ErrorCode::UnknownTopicOrPartition => error,
-        _ => ErrorCode::NotLeaderOrFollower,
     }
 }

@@ -251,9 +251,6 @@ async fn build_response(
     let mut leaders = Vec::new();
     for (partition, PartitionResponse { fetch_error, acknowledge_error, records }) in partitions {
         let (topic_id, partition_index) = partition;
-        // A client that does not know an error of a partition passes it to the application. It retries on this one.
-        let is_unavailable = fetch_error == Some(ErrorCode::CoordinatorNotAvailable);
-        let fetch_error = if is_unavailable { Some(ErrorCode::NotLeaderOrFollower) } else { fetch_error };
         let mut entry = PartitionData {
             partition_index,
             error_code: fetch_error.map_or(0, ErrorCode::code),

@@ -151,6 +151,15 @@ impl PendingRequests {
 
     /// Reports an error to the fetches that wait for a partition. As in Kafka, they go on waiting for their others.
     pub(super) fn fail_partition(&mut self, partition: TopicIdPartition, error: ErrorCode) {
+        // The Java consumer throws an exception for an error that it does not expect of a partition. The other errors
+        // therefore become one after which it refreshes its metadata and fetches again.
+        let error = match error {
+            ErrorCode::CorruptMessage
+            | ErrorCode::KafkaStorageError
+            | ErrorCode::UnknownServerError
+            | ErrorCode::UnknownTopicOrPartition => error,
+            _ => ErrorCode::NotLeaderOrFollower,
+        };
         for (ticket, request) in &mut self.requests {
             let Some(fetch) = &mut request.fetch else { continue };
             let Some(position) = fetch.partitions.iter().position(|it| *it == partition) else { continue };
