@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use sakia_coordinator::share::leader::{DeadLetters, LoadId};
 use sakia_io::{Backoff, blocking, now, sleep, wall_clock_ms, with_jitter};
 use sakia_protocol::api::error::ErrorCode;
@@ -54,8 +54,9 @@ pub(super) async fn write(group: &LedGroup, id: LoadId, letters: &[DeadLetters])
     let is_leader = || manager.replicas.metadata().leader_of(&id.partition).map(|(_, it)| it) == Some(id.leader_epoch);
     let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
     let mut remaining = letters.to_vec();
+    let mut originals = Vec::new();
     while !remaining.is_empty() {
-        let (reason, is_skipped) = match write_batch(group, id, &remaining).await {
+        let (reason, is_skipped) = match write_batch(group, id, &remaining, &mut originals).await {
             Ok((count, end)) => {
                 manager.metrics.dead_letters.add(count.into());
                 remaining.retain(|letters| letters.offsets.end > end);
@@ -75,6 +76,8 @@ pub(super) async fn write(group: &LedGroup, id: LoadId, letters: &[DeadLetters])
             manager.metrics.skipped_dead_letters.add(counts.sum());
             break;
         }
+        // No budget counts the originals, so they are not kept while the queue is unavailable.
+        originals.clear();
         sleep(with_jitter(backoff.next_delay())).await;
         if !is_leader() {
             return false;
@@ -84,11 +87,22 @@ pub(super) async fn write(group: &LedGroup, id: LoadId, letters: &[DeadLetters])
 }
 
 /// Writes the first of the letters in one batch. Returns their number, and the offset below which all are written.
-async fn write_batch(group: &LedGroup, id: LoadId, letters: &[DeadLetters]) -> Result<(u32, Offset), Failure> {
+///
+/// `originals` holds the batches of the source that earlier calls have read. The log is read only when they are used up.
+async fn write_batch(
+    group: &LedGroup,
+    id: LoadId,
+    letters: &[DeadLetters],
+    originals: &mut Vec<Bytes>,
+) -> Result<(u32, Offset), Failure> {
     let replicas = &group.manager.replicas;
     let (target, batch_bytes_max) = find_target(group, id.partition.partition).await?;
     let first = letters[0].offsets.start;
-    let batches = if group.config().copies_dead_letters { read_originals(group, id, first).await? } else { Vec::new() };
+    drop_batches_below(originals, first);
+    if originals.is_empty() && group.config().copies_dead_letters {
+        *originals = read_originals(group, id, first).await?;
+    }
+    let batches = originals.clone();
     let topic = replicas.metadata().topic_name(&id.partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
     let source = LetterSource { topic, partition: id.partition.partition, group_id: group.id.clone(), batches };
     let limits = (batch_bytes_max, replicas.config.max_decompressed_bytes);
@@ -161,6 +175,19 @@ async fn read_originals(group: &LedGroup, id: LoadId, from: Offset) -> Result<Ve
         (ErrorCode::None | ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage, _) => Ok(result.data.records),
         (error, _) => Err(Failure::Unavailable(error)),
     }
+}
+
+/// Removes the batches that end at or below `offset`. Each buffer holds whole batches.
+fn drop_batches_below(buffers: &mut Vec<Bytes>, offset: Offset) {
+    buffers.retain_mut(|bytes| {
+        while let Ok(header) = BatchHeader::parse(bytes) {
+            if header.next_offset() > offset {
+                return true;
+            }
+            bytes.advance(header.len);
+        }
+        false
+    });
 }
 
 /// The key and the value of a record.
@@ -271,14 +298,19 @@ mod tests {
 
     use super::*;
 
-    /// Returns the offset in the source and the length of the value of each letter in the first batch, and its end.
-    fn build(value_lengths: &[usize], letters: &[Range<i64>], bytes_max: usize) -> (Vec<(i64, Option<usize>)>, i64) {
+    /// Returns a batch with one record for each length, from offset 0 on.
+    fn source_batches(value_lengths: &[usize]) -> Vec<Bytes> {
         let batch = |(offset, len): (i64, &usize)| {
             let mut batch = BatchBuilder::new(Compression::Lz4);
             batch.push(NewRecord { timestamp_ms: 1, key: None, value: Some(&vec![7; *len]), headers: &[] });
             batch.build().place(Offset::new(offset), LeaderEpoch::new(0), TimestampSource::FromRecords).to_bytes()
         };
-        let batches = (0..).zip(value_lengths).map(batch).collect();
+        (0..).zip(value_lengths).map(batch).collect()
+    }
+
+    /// Returns the offset in the source and the length of the value of each letter in the first batch, and its end.
+    fn build(value_lengths: &[usize], letters: &[Range<i64>], bytes_max: usize) -> (Vec<(i64, Option<usize>)>, i64) {
+        let batches = source_batches(value_lengths);
         let source =
             LetterSource { topic: "jobs".into(), partition: PartitionIndex::new(0), group_id: "g".into(), batches };
         let letter = |it: &Range<i64>| DeadLetters {
@@ -304,6 +336,17 @@ mod tests {
         assert_eq!(build(&[1, 2, 3, 4], &[0..1, 2..4], 9000), (vec![(0, Some(1)), (2, Some(3)), (3, Some(4))], 4));
         assert_eq!(build(&[3000, 3000, 3000], &[0..2, 2..3], 7000), (vec![(0, Some(3000)), (1, Some(3000))], 2));
         assert_eq!(build(&[1, 2], &[1..3, 5..6], 9000), (vec![(1, Some(2))], 2));
+    }
+
+    #[test]
+    fn originals_are_kept_from_the_batch_of_the_next_letter() {
+        let batches = source_batches(&[1, 2, 3, 4]);
+        for offset in 0..=4 {
+            let mut buffers = vec![batches[..3].concat().into(), batches[3].clone()];
+            drop_batches_below(&mut buffers, Offset::new(offset));
+            assert_eq!(buffers.concat(), batches[usize::try_from(offset).unwrap()..].concat());
+            assert_eq!(buffers.is_empty(), offset == 4);
+        }
     }
 
     #[test]
