@@ -293,6 +293,8 @@ impl Draft {
                 "applies only to topics that the benchmark creates, so it cannot be combined with --topic"
             } else if has_payload_file && ["record-size", "compressibility"].contains(&key.name) {
                 "cannot be combined with --payload-file, whose lines are the records"
+            } else if key.name == "poll-records" && self.consumer.queue.is_none() && settings.file.is_none() {
+                "applies only to share groups: add --queue"
             } else {
                 continue;
             };

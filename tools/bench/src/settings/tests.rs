@@ -139,6 +139,7 @@ fn errors_name_the_setting_and_its_source() {
     check(Mode::Consume, "", &[("topic", "a"), ("record-size", "9")], "--record-size applies only to topics that");
     check(Mode::Produce, "", &[("payload-file", "f"), ("compressibility", "1")], "--compressibility cannot be");
     check(Mode::Produce, "", &[("payload-file", "/no/such/file")], "cannot read the payload file");
+    check(Mode::Consume, "", &[("poll-records", "9")], "--poll-records applies only to share groups");
     check(Mode::Produce, "acks = 1", &[("idempotence", "true")], "requires --acks all");
     check(Mode::Produce, "acks = 0", &[("verify", "true")], "--verify needs acknowledgements");
     check(Mode::Produce, "", &[("rack-aware", "true")], "add --client-rack");
