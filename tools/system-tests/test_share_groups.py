@@ -48,8 +48,9 @@ def send(cluster, topic, jobs, partitions=1):
 
 
 @contextlib.contextmanager
-def open_member(cluster, name, zone=None):
-    config = {"bootstrap.servers": cluster.bootstrap, "group.id": name, "share.acknowledgement.mode": "explicit"}
+def open_member(cluster, name, zone=None, group=None):
+    config = {"bootstrap.servers": cluster.bootstrap, "group.id": group or name}
+    config["share.acknowledgement.mode"] = "explicit"
     if zone:
         config["client.id"] = f"worker,az=az{zone}"
     member = ShareConsumer(config | {"log_level": 0, "fetch.wait.max.ms": 100})
@@ -300,3 +301,35 @@ def test_records_cross_zones_only_if_the_zone_of_their_leader_has_no_member(sand
     time.sleep(3)
     print(f"{share():.1%} of the delivered bytes have crossed a zone")
     assert crossing[0] <= share() <= crossing[1]
+
+
+@pytest.mark.full
+def test_java_share_consumer_finishes_every_job_through_a_relay(sandbox, kafka_tools):
+    cluster = ThreeZoneCluster(sandbox, CONFIG | {"remote.wal.relay.enable": "true"}).start_all()
+    create_queue(cluster, "relayed", partitions=6)
+    send(cluster, "relayed", range(3000), partitions=6)
+    options = ["--group", "relayed", "--topic", "relayed", "--command-property", "client.id=worker,az=az1"]
+    command = [*JAVA, "org.apache.kafka.tools.consumer.ConsoleShareConsumer", "--bootstrap-server", cluster.bootstrap]
+    worker = sandbox.spawn("worker", [*command, *options], JAVA_VARIABLES)
+
+    def received():
+        return once(map(int, re.findall(r"^\d+$", worker.log(), re.MULTILINE)))
+
+    wait_for("every job", lambda: worker.assert_running() or len(received()) == 3000, TIMEOUT)
+    wait_for("the lag to end", lambda: lag(cluster, "relayed") == 0, TIMEOUT)
+    assert received() == once(range(3000))
+    # The relay counts the member's session, and its own with each of the other leaders.
+    gauge = "kafka_server_sharesessioncache_sharesessionscount"
+    wait_for("the sessions", lambda: [cluster.metric(gauge, [node]) for node in ZONES] == [3, 1, 1], TIMEOUT)
+
+
+@pytest.mark.full
+def test_member_that_never_acknowledges_holds_back_only_its_own_group(cluster):
+    create_queue(cluster, "hoarded", group_config=["share.partition.max.record.locks=100"])
+    cluster.admin("config", "alter", "--group", "neighbor", "share.auto.offset.reset=earliest")
+    send(cluster, "hoarded", range(5000))
+    with open_member(cluster, "hoarded") as hoarder, open_member(cluster, "hoarded", group="neighbor") as neighbor:
+        assert wait_for("the first delivery", lambda: len(hoarder.poll(0.1)), TIMEOUT) <= 100
+        assert deliveries([neighbor], 5000) == once(range(5000))
+        wait_for("the lag to end", lambda: lag(cluster, "neighbor") == 0, TIMEOUT)
+        assert lag(cluster, "hoarded") == 5000
