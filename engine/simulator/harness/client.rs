@@ -11,7 +11,7 @@ use bytes::Bytes;
 use sakia_io::{TaskPriority, sleep};
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::for_each_record;
+use sakia_protocol::batch::{for_each_record, headers};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
@@ -622,11 +622,13 @@ impl KafkaClient {
                     continue;
                 }
                 let of = |bytes: Option<&[u8]>| bytes.unwrap_or_default().to_vec();
-                for_each_record(&entry.records.unwrap_or_default(), 1 << 20, |placed| {
+                let batches = entry.records.unwrap_or_default();
+                for_each_record(&batches, 1 << 20, |placed| {
                     records.push((of(placed.record.key), of(placed.record.value)));
-                    offset = placed.offset.get() + 1;
                 })
                 .expect("fetched batches should be valid");
+                // A response may hold only a transaction marker.
+                offset = headers(&batches).last().map_or(offset, |batch| batch.header.next_offset().get());
             }
             logs.push(records);
         }
