@@ -63,7 +63,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// seed 1155555428, deletions are slow while a new leader resets its log with the snapshot of many producers. In
 /// seed 3717424715, the ISR shrinks while the records of an overfilled partition are read back. In
 /// seed 552038163, a broker boots with a full disk. In seed 552038949, a consumer relies on a recovered marker that is
-/// truncated later.
+/// truncated later. In seed 4023686950, a remote segment ends with a transaction marker. In seed 4023687246, a long
+/// backlog of remote segments expires while the metadata topic has two leaders.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -104,6 +105,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     3_471_683_279,
     3_717_424_715,
     4_010_022_588,
+    4_023_686_950,
+    4_023_687_246,
 ];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.

@@ -7,12 +7,14 @@
 //! All events of a partition go to one metadata partition. The consumer fetches that from the earliest offset that any
 //! local partition still needs, so a newly assigned partition causes it to be read again from its log start offset.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_io::sync::notify::Notify;
+use sakia_io::{Backoff, TaskPriority, now, random_u64, sleep, spawn, timeout, wall_clock_ms};
 use sakia_network::peer::PeerClient;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{DECOMPRESSED_BYTES_MAX, check_replicated, for_each_record, headers};
@@ -29,6 +31,7 @@ use sakia_remote::tiered::{
 use sakia_replica::cluster::messages::ControlMessage;
 use sakia_replica::replica_manager::{PeerPool, ReplicaManager};
 use tracing::warn;
+use usize_cast::IntoUsize;
 
 use crate::error::TieringError;
 use crate::index_cache::RemoteIndexCache;
@@ -69,6 +72,9 @@ pub(crate) struct MetadataTopic {
     consumer_connections: PeerPool,
     /// The producer has its own connections, because a waiting fetch blocks the requests behind it.
     producer_connections: PeerPool,
+    /// The metadata partitions of each fetch in flight, by their leader.
+    fetches: RefCell<BTreeMap<Option<BrokerId>, Vec<PartitionIndex>>>,
+    fetch_finished: Notify,
 }
 
 impl MetadataTopic {
@@ -78,7 +84,15 @@ impl MetadataTopic {
         index_cache: Rc<RemoteIndexCache>,
     ) -> Rc<Self> {
         let pool = || PeerPool::new(format!("tier-{}", replicas.config.node_id), TaskPriority::Background);
-        Rc::new(Self { consumer_connections: pool(), producer_connections: pool(), replicas, partitions, index_cache })
+        Rc::new(Self {
+            consumer_connections: pool(),
+            producer_connections: pool(),
+            fetches: RefCell::default(),
+            fetch_finished: Notify::default(),
+            replicas,
+            partitions,
+            index_cache,
+        })
     }
 
     /// Whether the metadata partition for `key` has enough replicas to survive the loss of a disk.
@@ -95,7 +109,6 @@ impl MetadataTopic {
     /// Consumes the events of this shard's partitions until the shard stops, and creates the topic if it is missing.
     pub(crate) async fn run_consumer(self: Rc<Self>) {
         let mut create_backoff = Backoff::new(RETRY_BACKOFF, MAX_CREATE_BACKOFF);
-        let mut round: usize = 0;
         loop {
             let partitions = self.partitions.using_tiered_storage();
             if partitions.is_empty() {
@@ -114,21 +127,34 @@ impl MetadataTopic {
                 sleep(create_backoff.next_delay()).await;
                 continue;
             };
-            round += 1;
-            let started = now();
-            let mut fetches = Vec::new();
             for (leader, assignment) in by_leader {
-                fetches.push(spawn(TaskPriority::Background, self.clone().fetch_events(leader, assignment, round)));
+                self.maybe_start_fetch(leader, assignment);
             }
-            let mut all_succeeded = true;
-            for fetch in fetches {
-                all_succeeded &= fetch.await;
-            }
+            self.fetch_finished.wait().await;
+        }
+    }
+
+    /// Starts a fetch from `leader` unless one is in flight. The leaders do not wait for each other, because a fetch
+    /// from one without new events takes [`FETCH_MAX_WAIT`], and every copy and deletion waits for two events.
+    fn maybe_start_fetch(self: &Rc<Self>, leader: Option<BrokerId>, mut assignment: Assignment) {
+        let mut fetches = self.fetches.borrow_mut();
+        // A metadata partition may still be part of a fetch from its previous leader.
+        assignment.retain(|index, _| !fetches.values().any(|indexes| indexes.contains(index)));
+        if assignment.is_empty() || fetches.contains_key(&leader) {
+            return;
+        }
+        fetches.insert(leader, assignment.keys().copied().collect());
+        let this = self.clone();
+        spawn(TaskPriority::Background, async move {
+            let started = now();
             // Avoid a busy loop while a metadata partition has no leader or its leader returns errors.
-            if !all_succeeded && now() - started < RETRY_BACKOFF {
+            if !this.fetch_events(leader, assignment).await && now() - started < RETRY_BACKOFF {
                 sleep(RETRY_BACKOFF).await;
             }
-        }
+            this.fetches.borrow_mut().remove(&leader);
+            this.fetch_finished.notify();
+        })
+        .detach();
     }
 
     /// Groups partitions by the leader of their metadata partition. Returns `None` if the topic does not exist.
@@ -162,7 +188,7 @@ impl MetadataTopic {
     }
 
     /// Sends one fetch to one leader and applies the events. Returns whether every assigned partition was read.
-    async fn fetch_events(self: Rc<Self>, leader: Option<BrokerId>, assignment: Assignment, round: usize) -> bool {
+    async fn fetch_events(&self, leader: Option<BrokerId>, assignment: Assignment) -> bool {
         let Some(peer) = leader.and_then(|leader| self.consumer_connections.client(&self.replicas, leader)) else {
             return false;
         };
@@ -177,9 +203,9 @@ impl MetadataTopic {
             partition_max_bytes: FETCH_MAX_BYTES,
             ..FetchPartition::default()
         });
-        // The first partition may fill the response, so the order changes in each round.
+        // The first partition may fill the response, so each fetch starts with a random one.
         let mut partitions: Vec<FetchPartition> = entries.collect();
-        partitions.rotate_left(round % assignment.len());
+        partitions.rotate_left(random_u64().into_usize() % assignment.len());
         let topic = FetchTopic { topic: TIER_METADATA_TOPIC.to_owned(), partitions, ..FetchTopic::default() };
         let request = FetchRequest {
             replica_id: -1,

@@ -1064,3 +1064,16 @@ fn ack_mode_can_change_while_segments_are_tiered() {
         fixture.finish();
     }
 }
+
+#[test]
+fn idle_leader_of_the_metadata_topic_does_not_delay_deletions() {
+    let fixture = Fixture::new(1, 2, &[]);
+    let cluster = &fixture.cluster;
+    // With these partitions, every shard consumes both partitions of the metadata topic.
+    cluster.create_topic("idle", 32, 2, TIERED_TOPIC_CONFIGS);
+    assert!(cluster.poll_until(5 * MINUTE, || cluster.tiered_objects().len() >= 60));
+    let leaders = [0, 1].map(|index| checks::leader_of(cluster, &(TIER_METADATA_TOPIC.to_owned(), index)));
+    assert_ne!(leaders[0], leaders[1]);
+    cluster.alter_topic("cold", "retention.ms", "1");
+    assert!(cluster.poll_until(8 * SECOND, || cluster.tiered_objects().len() < 10));
+}
