@@ -19,7 +19,7 @@ use crate::quota::ConnectionThrottle;
 #[derive(Default)]
 pub struct ClientConnection {
     pub(super) replica_session: Rc<ReplicaSessionSlot>,
-    /// The session ID in the last response to a consumer's fetch.
+    /// The ID of the last consumer session that the connection has used. A fetch without a session does not change it.
     pub(super) fetch_session_id: Cell<i32>,
     /// The API version and the session of the last fetch, if that was retained. It does not move to another shard.
     pub(super) retained_fetch: Cell<Option<(i16, Box<ConsumerSession>)>>,

@@ -286,7 +286,9 @@ async fn handle_consumer_fetch(
     } else {
         context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64)
     };
-    state.fetch_session_id.set(session_id);
+    if session_id != NO_SESSION_ID {
+        state.fetch_session_id.set(session_id);
+    }
     let body = FetchResponseBody { session_id, isolation, screened, ..FetchResponseBody::new(partitions) };
     match encode_fetch_response(context, request, body).await {
         Response::Frame(pieces) => {

@@ -171,6 +171,10 @@ fn consumer_sessions_continue_when_their_connections_move_to_another_shard() {
             consumer.fetch(vec![consumer.topic("busy", 1, 0), consumer.topic("idle", IDLE_PARTITIONS, 0)], 1).await;
             let id = consumer.session_id;
             for _ in 0..80 {
+                if version == 15 {
+                    // This fetches without a session on the same connection.
+                    consumer.kafka.records("busy").await;
+                }
                 assert_eq!(consumer.fetch(vec![], 1).await, [(1, 0, batch().len())]);
             }
             assert_eq!(consumer.session_id, id);
