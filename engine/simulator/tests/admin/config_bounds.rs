@@ -27,16 +27,22 @@ use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
+use sakia_protocol::messages::streams_group_heartbeat::{
+    StreamsGroupHeartbeatRequest, Subtopology, TopicInfo, Topology,
+};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use usize_cast::{FromUsize, IntoUsize};
 
 use crate::harness::SECOND;
 use crate::harness::client::{ClientError, CoordinatorType, KafkaClient, REQUEST_TIMEOUT, check_error_code};
 use crate::harness::cluster::{Cluster, ClusterSpec};
+use crate::harness::share_client::{ACCEPT, Acknowledgements, ShareMember, ShareSession, acquired_offsets};
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 use crate::workloads::producer;
 
 const GROUP: &str = "group";
+const SHARE_GROUP: &str = "workers";
+const STREAMS_GROUP: &str = "counter";
 
 /// A step sends five requests in turn, each of which may wait for the longest upload interval of one second.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -55,6 +61,22 @@ const CONFIGS: &[(&str, &str)] = &[
     ("group.consumer.min.heartbeat.interval.ms", "1"),
     ("group.consumer.min.session.timeout.ms", "1"),
     ("group.initial.rebalance.delay.ms", "0"),
+    ("group.share.max.assignment.interval.ms", "2147483647"),
+    ("group.share.max.delivery.count.limit", "25"),
+    ("group.share.max.heartbeat.interval.ms", "2147483647"),
+    ("group.share.max.partition.max.record.locks", "10000"),
+    ("group.share.max.record.lock.duration.ms", "3600000"),
+    ("group.share.max.session.timeout.ms", "2147483647"),
+    ("group.share.min.heartbeat.interval.ms", "1"),
+    ("group.share.min.record.lock.duration.ms", "1000"),
+    ("group.share.min.session.timeout.ms", "1"),
+    ("group.streams.initial.rebalance.delay.ms", "0"),
+    ("group.streams.max.assignment.interval.ms", "2147483647"),
+    ("group.streams.max.heartbeat.interval.ms", "2147483647"),
+    ("group.streams.max.session.timeout.ms", "2147483647"),
+    ("group.streams.max.standby.replicas", "2147483647"),
+    ("group.streams.min.heartbeat.interval.ms", "1"),
+    ("group.streams.min.session.timeout.ms", "1"),
     ("log.cleaner.backoff.ms", "200"),
     ("log.retention.check.interval.ms", "200"),
     ("log.retention.hours", "-1"),
@@ -66,6 +88,7 @@ const CONFIGS: &[(&str, &str)] = &[
     ("remote.log.storage.system.enable", "true"),
     ("remote.log.storage.url", "s3://sakia-cold/tier"),
     ("remote.wal.fallback.after.ms", "4000"),
+    ("share.coordinator.state.topic.num.partitions", "1"),
 ];
 
 const SMALL_SEGMENTS: (&str, &str) = ("internal.segment.bytes", "1000");
@@ -104,16 +127,46 @@ const REJECTED: &[&str] = &[
     "group.consumer.min.heartbeat.interval.ms=max",
     "group.consumer.min.session.timeout.ms=max",
     "group.consumer.session.timeout.ms=min",
+    "group.share.heartbeat.interval.ms=max",
+    "group.share.max.assignment.interval.ms=min",
+    "group.share.max.delivery.count.limit=min",
+    "group.share.max.heartbeat.interval.ms=min",
+    "group.share.max.partition.max.record.locks=min",
+    "group.share.max.record.lock.duration.ms=min",
+    "group.share.max.session.timeout.ms=min",
+    "group.share.min.assignment.interval.ms=max",
+    "group.share.min.delivery.count.limit=max",
+    "group.share.min.heartbeat.interval.ms=max",
+    "group.share.min.partition.max.record.locks=max",
+    "group.share.min.record.lock.duration.ms=max",
+    "group.share.min.session.timeout.ms=max",
+    "group.share.session.timeout.ms=min",
+    "group.streams.heartbeat.interval.ms=max",
+    "group.streams.max.assignment.interval.ms=min",
+    "group.streams.max.heartbeat.interval.ms=min",
+    "group.streams.max.session.timeout.ms=min",
+    "group.streams.min.assignment.interval.ms=max",
+    "group.streams.min.heartbeat.interval.ms=max",
+    "group.streams.min.session.timeout.ms=max",
+    "group.streams.session.timeout.ms=min",
     "max.connections.per.ip=min",
+    "share.heartbeat.interval.ms=max",
+    "share.session.timeout.ms=min",
+    "streams.heartbeat.interval.ms=max",
+    "streams.session.timeout.ms=min",
 ];
 
 /// The values whose purpose or necessary effect is to reject or delay some of the workload's requests.
 const RESTRICTIVE: &[&str] = &[
     "connection_creation_rate=min",
     "consumer_byte_rate=min",
+    "controller_mutation_rate=min",
     "default.replication.factor=max",
     "group.max.session.timeout.ms=min",
     "group.min.session.timeout.ms=max",
+    "group.share.assignment.interval.ms=max",
+    "group.streams.assignment.interval.ms=max",
+    "group.streams.initial.rebalance.delay.ms=max",
     "internal.segment.bytes=min",
     "log.message.timestamp.before.max.ms=min",
     "max.connection.creation.rate=min",
@@ -129,6 +182,12 @@ const RESTRICTIVE: &[&str] = &[
     "producer_byte_rate=min",
     "remote_fetch_byte_rate=min",
     "request_percentage=min",
+    "share.assignment.interval.ms=max",
+    "share.coordinator.state.topic.replication.factor=max",
+    "share.coordinator.state.topic.segment.bytes=min",
+    "share.coordinator.write.timeout.ms=min",
+    "streams.assignment.interval.ms=max",
+    "streams.initial.rebalance.delay.ms=max",
     "transaction.max.timeout.ms=min",
     "transaction.state.log.replication.factor=max",
     "transactional.id.expiration.ms=min",
@@ -138,6 +197,7 @@ const RESTRICTIVE: &[&str] = &[
 const TOO_SLOW: &[&str] = &[
     "offsets.topic.num.partitions=max",
     "remote.log.metadata.topic.num.partitions=max",
+    "share.coordinator.state.topic.num.partitions=max",
     "transaction.state.log.num.partitions=max",
 ];
 
@@ -235,7 +295,7 @@ impl Case {
             Scope::Quota => return self.alter_quota(kafka).await,
             Scope::ClusterDefault => (ResourceType::Broker, vec![""]),
             Scope::Topic => (ResourceType::Topic, TOPICS.map(|(name, _)| name).into()),
-            Scope::Group => (ResourceType::Group, vec![GROUP]),
+            Scope::Group => (ResourceType::Group, vec![GROUP, SHARE_GROUP, STREAMS_GROUP]),
         };
         let config = AlterableConfig { name: self.name.into(), config_operation: 0, value: Some(self.value.clone()) };
         let resource = |name: &str| AlterConfigsResource {
@@ -331,6 +391,60 @@ async fn join_groups(kafka: &KafkaClient) -> Result<(), ClientError> {
     kafka.commit("simple", &("plain".to_owned(), 0), 1).await
 }
 
+/// Joins a share group, and accepts one record.
+async fn finish_job(kafka: &KafkaClient) -> Result<(), ClientError> {
+    let mut member = ShareMember::new(SHARE_GROUP, "member", &["plain".to_owned()]);
+    while member.assignment.is_empty() {
+        member.send_heartbeat(kafka).await?;
+        sleep(SECOND / 10).await;
+    }
+    kafka.refresh(&["plain"]).await?;
+    let (id, view) = kafka.partition("plain", 0).await?;
+    let mut session = ShareSession::new(kafka.peer(view.leader.ok_or(ClientError::NoLeader)?)?, SHARE_GROUP, "member");
+    let partition = (id, 0);
+    let offset = loop {
+        // The group starts at the end of the log, so it needs a record that follows its first fetch.
+        kafka.send("plain", &producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from("job")])).await;
+        let results = session.fetch(&[partition].into(), &Acknowledgements::new()).await?;
+        if let Some(offset) = results.values().flat_map(acquired_offsets).next() {
+            break offset;
+        }
+    };
+    let results = session.acknowledge(&[(partition, [(offset, ACCEPT)].into())].into(), true).await?;
+    check_error_code(results[&partition].acknowledge_error_code)
+}
+
+/// Joins a streams group, and waits for a task that has state.
+async fn receive_task(kafka: &KafkaClient) -> Result<(), ClientError> {
+    let subtopology = Subtopology {
+        subtopology_id: "0".to_owned(),
+        source_topics: vec!["plain".to_owned()],
+        state_changelog_topics: vec![TopicInfo { name: format!("{STREAMS_GROUP}-changelog"), ..Default::default() }],
+        ..Default::default()
+    };
+    let mut heartbeat = StreamsGroupHeartbeatRequest {
+        group_id: STREAMS_GROUP.to_owned(),
+        member_id: "member".to_owned(),
+        rebalance_timeout_ms: 60_000,
+        topology: Some(Topology { epoch: 0, subtopologies: vec![subtopology] }),
+        active_tasks: Some(Vec::new()),
+        standby_tasks: Some(Vec::new()),
+        warmup_tasks: Some(Vec::new()),
+        process_id: Some("process".to_owned()),
+        ..Default::default()
+    };
+    loop {
+        let response = kafka.coordinator(STREAMS_GROUP).await?.call(&heartbeat, 0, REQUEST_TIMEOUT).await?;
+        check_error_code(response.error_code)?;
+        if response.active_tasks.is_some_and(|tasks| !tasks.is_empty()) {
+            return Ok(());
+        }
+        heartbeat.member_epoch = response.member_epoch;
+        heartbeat.topology = None;
+        sleep(SECOND / 10).await;
+    }
+}
+
 /// Commits one transaction and leaves another open.
 async fn transact(kafka: &Rc<KafkaClient>, timeout: Duration) -> Result<(), ClientError> {
     let tp = ("plain".to_owned(), 0);
@@ -362,6 +476,8 @@ async fn run_clients(hosts: Vec<String>, txn_timeout: Duration, case: Option<Cas
         retry("produce", async || produce(&kafka, topic).await).await?;
     }
     retry("join", async || join_groups(&kafka).await).await?;
+    retry("share", async || finish_job(&kafka).await).await?;
+    retry("streams", async || receive_task(&kafka).await).await?;
     retry("transact", async || transact(&kafka, txn_timeout).await).await?;
     sleep(SECOND).await;
     for (topic, _) in TOPICS {
