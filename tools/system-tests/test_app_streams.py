@@ -5,6 +5,7 @@ import itertools
 import random
 import re
 import signal
+import tempfile
 import threading
 import time
 
@@ -93,8 +94,8 @@ class CountChecker:
 def start_application(sandbox, bootstrap, state_dir, config=None):
     config = {**STREAMS_CONFIG, "bootstrap.servers": bootstrap, "state.dir": sandbox.path / state_dir, **(config or {})}
     args = [f"{key}={value}" for key, value in config.items() if value is not None]
-    # RocksDB unpacks its library, and a killed JVM does not delete it.
-    variables = {"ROCKSDB_SHAREDLIB_DIR": str(sandbox.path)}
+    # RocksDB unpacks its library, and a killed JVM does not delete it. A JVM crashes if another one rewrites its copy.
+    variables = {"ROCKSDB_SHAREDLIB_DIR": tempfile.mkdtemp(dir=sandbox.path)}
     return spawn_java(sandbox, JAVA_DIR / "StreamsCounts.java", *args, variables=variables)
 
 

@@ -92,6 +92,17 @@ def lag(cluster, group):
     return cluster.admin("group", "describe", group)["total_lag"]
 
 
+def assert_worker_finishes(cluster, group, worker, job_pattern, jobs):
+    """Checks that a process logs each job once, and that its group then has no lag."""
+
+    def received():
+        return once(map(int, re.findall(job_pattern, worker.log())))
+
+    wait_for("every job", lambda: worker.assert_running() or len(received()) == len(jobs), 2 * TIMEOUT)
+    wait_for("the lag to end", lambda: lag(cluster, group) == 0, TIMEOUT)
+    assert received() == once(jobs)
+
+
 def test_members_share_a_partition_and_failed_jobs_reach_the_dead_letter_queue(cluster):
     cluster.create_topic("dlq.jobs", 1, {"errors.deadletterqueue.group.enable": "true"})
     dead_letters = ["errors.deadletterqueue.topic.name=dlq.jobs", "errors.deadletterqueue.copy.record.enable=true"]
@@ -244,8 +255,7 @@ def test_spring_share_listener_finishes_every_job(sandbox, cluster):
     send(cluster, "spring", range(100), partitions=2)
     command = [*JVM, "-cp", f"{maven_jars('spring')}/*", JAVA_DIR / "SpringWorker.java", cluster.bootstrap]
     worker = sandbox.spawn("spring", command, JAVA_VARIABLES)
-    wait_for("the group to finish", lambda: worker.assert_running() or lag(cluster, "spring") == 0, 120, CommandError)
-    assert once(map(int, re.findall(r"received job (\d+)", worker.log()))) == once(range(100))
+    assert_worker_finishes(cluster, "spring", worker, r"received job (\d+)", range(100))
 
 
 @pytest.mark.full
@@ -311,13 +321,7 @@ def test_java_share_consumer_finishes_every_job_through_a_relay(sandbox, kafka_t
     options = ["--group", "relayed", "--topic", "relayed", "--command-property", "client.id=worker,az=az1"]
     command = [*JAVA, "org.apache.kafka.tools.consumer.ConsoleShareConsumer", "--bootstrap-server", cluster.bootstrap]
     worker = sandbox.spawn("worker", [*command, *options], JAVA_VARIABLES)
-
-    def received():
-        return once(map(int, re.findall(r"^\d+$", worker.log(), re.MULTILINE)))
-
-    wait_for("every job", lambda: worker.assert_running() or len(received()) == 3000, TIMEOUT)
-    wait_for("the lag to end", lambda: lag(cluster, "relayed") == 0, TIMEOUT)
-    assert received() == once(range(3000))
+    assert_worker_finishes(cluster, "relayed", worker, r"(?m)^\d+$", range(3000))
     # The relay counts the member's session, and its own with each of the other leaders.
     gauge = "kafka_server_sharesessioncache_sharesessionscount"
     wait_for("the sessions", lambda: [cluster.metric(gauge, [node]) for node in ZONES] == [3, 1, 1], TIMEOUT)
