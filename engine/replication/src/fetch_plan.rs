@@ -202,7 +202,8 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
     if requires_direct(fetch) {
         return direct(fetch.fetch_offset, written_offset, FallbackReason::FollowerRequested);
     }
-    let read_ahead_limit = if is_behind(progress, context) { context.read_ahead_limit } else { ReadAheadLimit::ALL };
+    let is_limited = is_read_ahead_limited(progress, context);
+    let read_ahead_limit = if is_limited { context.read_ahead_limit } else { ReadAheadLimit::ALL };
     if read_ahead_limit.is_direct && from == fetch.fetch_offset {
         return direct(from, written_offset, FallbackReason::NoProgress);
     }
@@ -247,7 +248,8 @@ pub fn early_references(
     let (Some(upload), Some(progress)) = (upload, context.follower) else { return Vec::new() };
     let is_direct = matches!(plan, FetchPlan::Direct { .. })
         || progress.in_flight().is_some_and(|in_flight| in_flight.mode == DeliveryMode::Direct);
-    if is_direct || !accepts_references(fetch, context) || requires_direct(fetch) || is_behind(progress, context) {
+    let is_limited = is_read_ahead_limited(progress, context);
+    if is_direct || is_limited || !accepts_references(fetch, context) || requires_direct(fetch) {
         return Vec::new();
     }
     // The follower has to buffer these slices together with all earlier ones that it has not written. Each keeps its
@@ -273,8 +275,13 @@ fn accepts_references(fetch: &ReplicaFetch, context: FetchPlanContext<'_>) -> bo
     fetch.wants == FetchPreference::References && fetch.fetch_offset >= context.compacted_end
 }
 
-/// Returns whether the follower has lagged for longer than the fallback time, so that the read-ahead limit applies to
-/// it.
+/// Returns whether the read-ahead limit applies to this partition. Direct replication includes the caught-up ones,
+/// because their downloads would fill the follower's memory and stop its fetches for the lagging ones.
+fn is_read_ahead_limited(progress: &FollowerProgress, context: FetchPlanContext<'_>) -> bool {
+    context.read_ahead_limit.is_direct || is_behind(progress, context)
+}
+
+/// Returns whether the follower has lagged for longer than the fallback time.
 fn is_behind(progress: &FollowerProgress, context: FetchPlanContext<'_>) -> bool {
     !progress.is_caught_up(context.leader.written_offset(), context.now, context.fallback_after)
 }

@@ -10,8 +10,8 @@
 //!
 //! A follower downloads one window of objects per latency of the bucket. The window starts small, so that a backlog
 //! does not delay the caught-up partitions, and grows until the follower downloads twice as fast as the leader uploads.
-//! The follower's memory bounds it. A follower that does not gain on the leader even then uses direct replication for
-//! a while (R12).
+//! The follower's memory bounds it. A follower that does not gain on the leader even then replicates all partitions
+//! directly for a while (R12).
 //!
 //! A leader writes two WAL streams with separate sequence numbers, and each has its own window, so that lag in one does
 //! not stall the other.

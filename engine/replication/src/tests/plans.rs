@@ -324,6 +324,23 @@ fn first_object_over_budget_ends_response_for_all_partitions() {
 }
 
 #[test]
+fn follower_that_is_too_slow_for_the_bucket_gets_records_of_its_caught_up_partitions_too() {
+    let mut case = Case::new(20);
+    case.handle_fetch(fetch(OTHER, (1, 1), 20), 1);
+    case.appended = 30;
+    case.leader.on_written(at(30), ms(2));
+    case.upload().on_enqueued(at(30), ms(2));
+    case.publish(slice(1, 20, 30));
+    let request = checked(fetch(OTHER, (1, 2), 20), &case.leader, case.appended);
+    let plan_with = |is_direct| {
+        let read_ahead_limit = ReadAheadLimit { is_direct, ..ReadAheadLimit::default() };
+        plan(&request, FetchPlanContext { read_ahead_limit, ..case.context(3) }, &mut ResponseBudget::new(1 << 20))
+    };
+    assert_eq!(plan_with(false), FetchPlan::References(vec![slice(1, 20, 30)]));
+    assert_eq!(plan_with(true), bytes(20, 30, FallbackReason::NoProgress));
+}
+
+#[test]
 fn lagging_follower_gets_references_up_to_read_ahead_limit() {
     let mut case = Case::new(40);
     case.upload().on_enqueued(at(40), ms(0));
