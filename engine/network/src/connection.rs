@@ -238,6 +238,7 @@ pub struct RequestStats {
     remote_time: Cell<Duration>,
     errors: RefCell<BTreeMap<ErrorCode, u64>>,
     is_from_follower: Cell<bool>,
+    is_from_shared_fetcher: Cell<bool>,
     is_inter_broker: Cell<bool>,
 }
 
@@ -245,6 +246,11 @@ impl RequestStats {
     pub fn mark_from_follower(&self) {
         self.is_from_follower.set(true);
         self.mark_inter_broker();
+    }
+
+    /// Marks the fetch of a follower's shared fetcher, which usually receives references instead of records.
+    pub fn mark_from_shared_fetcher(&self) {
+        self.is_from_shared_fetcher.set(true);
     }
 
     /// Exempts the request from client quotas. The caller must have checked that the peer may act as a broker.
@@ -405,6 +411,7 @@ pub(crate) use without_sasl;
 pub struct CompletedRequest {
     pub api_key: ApiKey,
     pub is_from_follower: bool,
+    pub is_from_shared_fetcher: bool,
     /// The time from the arrival of the request until the response was sent.
     pub total_time: Duration,
     /// The processing time. It excludes the wait for earlier requests on the connection, the remote time and the send

@@ -172,6 +172,7 @@ mod tests {
         let completed = CompletedRequest {
             api_key: request,
             is_from_follower: is_of_replica,
+            is_from_shared_fetcher: false,
             total_time,
             local_time: local,
             remote_time: remote,

@@ -69,6 +69,10 @@ pub(super) async fn handle(
         Ok(taken) => taken,
         Err(error) => return close(error),
     };
+    // Only a shared fetcher has memory for downloads.
+    if wal_request.download_mib > 0 {
+        request.stats.mark_from_shared_fetcher();
+    }
     let request_bytes = u64::try_from(request.frame.len()).unwrap_or(0);
     drop(view);
     request.release_frame();

@@ -29,6 +29,8 @@ enum ConnectionKind {
     Producer,
     Consumer,
     Follower,
+    /// Either end of a shared fetcher's session. Its requests alone can reach the level of one that carries records.
+    SharedFetcher,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,7 +42,7 @@ struct LoadClass {
 
 /// The connections of one shard that have at least each level, by kind.
 #[derive(Clone, Default)]
-struct ShardClaims([[u32; 3]; LEVELS.len()]);
+struct ShardClaims([[u32; 4]; LEVELS.len()]);
 
 impl ShardClaims {
     fn of_all_kinds(&self, level: usize) -> u32 {
@@ -113,6 +115,7 @@ impl ConnectionLoad {
     pub(super) fn record(&mut self, request: &CompletedRequest, now: Instant) {
         let kind = match request.api_key {
             ApiKey::Produce | ApiKey::Relay | ApiKey::MirrorAppend => ConnectionKind::Producer,
+            ApiKey::Fetch if request.is_from_shared_fetcher => ConnectionKind::SharedFetcher,
             ApiKey::Fetch if request.is_from_follower => ConnectionKind::Follower,
             ApiKey::Fetch => ConnectionKind::Consumer,
             _ => return,
@@ -158,8 +161,7 @@ impl ConnectionLoad {
     }
 }
 
-/// Counts a connection that this broker has opened to a leader like that of a follower, so that others avoid its shard.
-/// The connection never moves.
+/// Counts the connection of one of this broker's shared fetchers, so that others avoid its shard. It never moves.
 pub struct FetcherLoad {
     placement: ConnectionPlacement,
     load: ConnectionLoad,
@@ -173,7 +175,7 @@ impl FetcherLoad {
 
     /// Records a fetch. Even an idle session fetches periodically, so the claim needs no timer.
     pub fn record(&mut self, record_bytes: u64, now: Instant) {
-        self.load.add_work(ConnectionKind::Follower, record_bytes + WORK_PER_REQUEST, now);
+        self.load.add_work(ConnectionKind::SharedFetcher, record_bytes + WORK_PER_REQUEST, now);
         if now >= self.renew_at {
             self.renew_at = now + RENEWAL_INTERVAL;
             self.load.renew();
@@ -186,7 +188,7 @@ impl FetcherLoad {
 mod tests {
     use sakia_io::sim::Random;
 
-    use super::ConnectionKind::{Consumer, Follower, Producer};
+    use super::ConnectionKind::{Consumer, Follower, Producer, SharedFetcher};
     use super::*;
 
     struct TestConnection {
@@ -250,6 +252,18 @@ mod tests {
             Vec::from_iter([Producer, Consumer, Follower].into_iter().flat_map(|kind| connections(kind, 5 << 20, 1)));
         run(&mut all, &shards, 0);
         assert_eq!(per_shard(&all, 3, |_| true), [1, 1, 1]);
+    }
+
+    #[test]
+    fn followers_get_a_shard_each_beside_a_shared_fetcher_of_their_level() {
+        for shard in 0..4 {
+            let shards = ConnectionPlacement::for_shards(4);
+            let mut all =
+                Vec::from_iter(connections(SharedFetcher, 5 << 20, 1).chain(connections(Follower, 5 << 20, 4)));
+            all[0].shard = shard;
+            run(&mut all, &shards, 0);
+            assert_eq!(per_shard(&all, 4, |it| it.kind == Follower), [1; 4]);
+        }
     }
 
     #[test]

@@ -146,6 +146,7 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
             let completed = CompletedRequest {
                 api_key: label.api_key,
                 is_from_follower: stats.is_from_follower.get(),
+                is_from_shared_fetcher: stats.is_from_shared_fetcher.get(),
                 total_time: sent_at - arrived_at,
                 local_time: (ready_at - arrived_at.max(self.free_since)).saturating_sub(remote_time),
                 remote_time,

@@ -33,8 +33,7 @@ fn create_topic(cluster: &Cluster, name: &'static str, configs: &'static [(&str,
     partitions
 }
 
-/// Starts a producer for each partition, which pipelines about 2 MB per second. That is a level above a session that
-/// carries only references.
+/// Starts a producer for each partition, which pipelines about 2 MB per second.
 fn produce(cluster: &Cluster, history: &Rc<History>, partitions: &[TopicPartition], acks: Acks) {
     for tp in partitions {
         let steady = Workload::steady(tp, &format!("w-{}-{}", tp.0, tp.1), acks);
