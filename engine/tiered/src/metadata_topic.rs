@@ -115,7 +115,7 @@ impl MetadataTopic {
                 sleep(FETCH_MAX_WAIT).await;
                 continue;
             }
-            let Some(by_leader) = self.group_by_leader(&partitions) else {
+            let Some(leaders) = self.leaders() else {
                 // Without the topic nothing was ever copied, so a partition that only awaits cleanup does not need it.
                 if !partitions.iter().any(|state| state.partition.is_tiered()) {
                     sleep(FETCH_MAX_WAIT).await;
@@ -127,20 +127,28 @@ impl MetadataTopic {
                 sleep(create_backoff.next_delay()).await;
                 continue;
             };
-            for (leader, assignment) in by_leader {
-                self.maybe_start_fetch(leader, assignment);
+            let by_leader = group_by_leader(partitions, &leaders);
+            let version = self.partitions.version();
+            while self.partitions.version() == version && self.leaders().as_ref() == Some(&leaders) {
+                for (leader, assignment) in &by_leader {
+                    self.maybe_start_fetch(*leader, assignment);
+                }
+                self.fetch_finished.wait().await;
             }
-            self.fetch_finished.wait().await;
         }
     }
 
     /// Starts a fetch from `leader` unless one is in flight. The leaders do not wait for each other, because a fetch
     /// from one without new events takes [`FETCH_MAX_WAIT`], and every copy and deletion waits for two events.
-    fn maybe_start_fetch(self: &Rc<Self>, leader: Option<BrokerId>, mut assignment: Assignment) {
+    fn maybe_start_fetch(self: &Rc<Self>, leader: Option<BrokerId>, assignment: &Assignment) {
         let mut fetches = self.fetches.borrow_mut();
+        if fetches.contains_key(&leader) {
+            return;
+        }
+        let mut assignment = assignment.clone();
         // A metadata partition may still be part of a fetch from its previous leader.
         assignment.retain(|index, _| !fetches.values().any(|indexes| indexes.contains(index)));
-        if assignment.is_empty() || fetches.contains_key(&leader) {
+        if assignment.is_empty() {
             return;
         }
         fetches.insert(leader, assignment.keys().copied().collect());
@@ -157,17 +165,10 @@ impl MetadataTopic {
         .detach();
     }
 
-    /// Groups partitions by the leader of their metadata partition. Returns `None` if the topic does not exist.
-    fn group_by_leader(&self, partitions: &[Rc<TieredPartition>]) -> Option<BTreeMap<Option<BrokerId>, Assignment>> {
+    /// Returns the leader of each metadata partition, or `None` if the topic does not exist.
+    fn leaders(&self) -> Option<Vec<Option<BrokerId>>> {
         self.replicas.with_image(|image| {
-            let topic = image.topic_named(TIER_METADATA_TOPIC)?;
-            let mut by_leader: BTreeMap<Option<BrokerId>, Assignment> = BTreeMap::new();
-            for state in partitions {
-                let index = metadata_partition_for(&state.key(), topic.partitions.len());
-                let leader = topic.partitions[index.index()].leader;
-                by_leader.entry(leader).or_default().entry(index).or_default().push(state.clone());
-            }
-            Some(by_leader)
+            Some(image.topic_named(TIER_METADATA_TOPIC)?.partitions.iter().map(|partition| partition.leader).collect())
         })
     }
 
@@ -360,6 +361,19 @@ impl MetadataTopic {
         let result = response.responses.into_iter().flat_map(|topic| topic.partition_responses).next()?;
         if result.error_code == ErrorCode::None.code() { Offset::from_wire(result.base_offset) } else { None }
     }
+}
+
+/// Groups partitions by the leader of their metadata partition.
+fn group_by_leader(
+    partitions: Vec<Rc<TieredPartition>>,
+    leaders: &[Option<BrokerId>],
+) -> BTreeMap<Option<BrokerId>, Assignment> {
+    let mut by_leader: BTreeMap<Option<BrokerId>, Assignment> = BTreeMap::new();
+    for state in partitions {
+        let index = metadata_partition_for(&state.key(), leaders.len());
+        by_leader.entry(leaders[index.index()]).or_default().entry(index).or_default().push(state);
+    }
+    by_leader
 }
 
 /// The offset of the next event that the partition's catalog needs.

@@ -22,6 +22,7 @@ pub(crate) struct TieredPartitions {
     all: RefCell<BTreeMap<TopicIdPartition, Rc<TieredPartition>>>,
     /// The partitions that have, or may still have, remote segments. The background tasks visit only these.
     tiered: RefCell<BTreeMap<TopicIdPartition, Rc<TieredPartition>>>,
+    version: Cell<u64>,
 }
 
 impl TieredPartitions {
@@ -45,6 +46,7 @@ impl TieredPartitions {
 
     /// Records whether the partition uses tiered storage under its current config.
     pub(crate) fn on_config_applied(&self, partition: &Partition) {
+        self.version.update(|version| version + 1);
         match self.get(partition).inspect(|state| local_retention::update(state)) {
             Some(state) if partition.uses_tiered_storage() => self.tiered.borrow_mut().insert(partition.key(), state),
             _ => self.tiered.borrow_mut().remove(&partition.key()),
@@ -52,6 +54,7 @@ impl TieredPartitions {
     }
 
     pub(crate) fn remove(&self, partition: &Partition) -> Option<Rc<TieredPartition>> {
+        self.version.update(|version| version + 1);
         self.tiered.borrow_mut().remove(&partition.key());
         self.all.borrow_mut().remove(&partition.key())
     }
@@ -69,6 +72,11 @@ impl TieredPartitions {
     /// Returns the partitions that have, or may still have, remote segments.
     pub(crate) fn using_tiered_storage(&self) -> Vec<Rc<TieredPartition>> {
         self.tiered.borrow().values().cloned().collect()
+    }
+
+    /// Returns a number that increases whenever the result of [`Self::using_tiered_storage`] may have changed.
+    pub(crate) fn version(&self) -> u64 {
+        self.version.get()
     }
 }
 
