@@ -70,7 +70,7 @@ impl LoadContext {
         let plan = |spec| ProducerPlan::new(spec, workload.verify, partitions.count(), &mut client);
         let producers = workload.producer.as_ref().map(plan).transpose()?;
         let progress = match &workload.consumer {
-            Some(spec) => Progress::fetch(&mut client, spec, &partitions)?,
+            Some(spec) => Progress::set_up(&mut client, spec, &partitions)?,
             None => Progress::default(),
         };
         Ok(Self {

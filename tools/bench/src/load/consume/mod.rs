@@ -72,7 +72,7 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Asks the leaders for the offsets at which to start, and gives them to the share group if there is one.
-    pub(super) fn fetch(
+    pub(super) fn set_up(
         client: &mut ClusterClient,
         spec: &ConsumerSpec,
         table: &PartitionTable,
