@@ -66,7 +66,7 @@ impl ShareStateClient {
     ///
     /// # Errors
     /// The error if the sender is fenced, or if the partition or its state does not exist. Any other failure is
-    /// reported as `COORDINATOR_NOT_AVAILABLE` after [`RETRY_TIME`], and the operation may have taken effect.
+    /// reported as `COORDINATOR_NOT_AVAILABLE` after `RETRY_TIME`, and the operation may have taken effect.
     pub async fn call(&self, group_id: &str, partition: TopicIdPartition, operation: StateOperation) -> StateResult {
         self.call_while(group_id, partition, operation, &|| true).await
     }
