@@ -188,6 +188,10 @@ async fn wait_for_results(
         let period = context.replicas.config.wal.fallback_after;
         let is_limit_raised =
             session.state.read_ahead.update(lagging, replica.in_flight_limit, period, now().as_duration());
+        if replica.read_ahead_limit.is_direct && !session.state.read_ahead.limit().is_direct {
+            // An idle partition leaves the fallback when it is read.
+            session.mark_all();
+        }
         let must_respond = latest.iter().any(ReplicaReadResult::must_respond_now);
         latest.retain(|result| result.must_respond_now() || has_watermark_update(&session.state, result));
         // Later results go first, so that they survive the removal of duplicates.

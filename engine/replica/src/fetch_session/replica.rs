@@ -64,9 +64,14 @@ impl ReplicaSession {
         if self.params.replace(params) == Some(params) {
             self.waiter.mark(request.changes.iter().map(|change| change.index.into_usize()));
         } else {
-            self.waiter.mark(0..self.schedules.len());
+            self.mark_all();
         }
         Ok(())
+    }
+
+    /// Makes the next attempt read every partition.
+    pub fn mark_all(&self) {
+        self.waiter.mark(0..self.schedules.len());
     }
 
     /// Starts an attempt and returns its reads. The caller must pass their results to [`Self::on_results`].

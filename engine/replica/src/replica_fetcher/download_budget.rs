@@ -112,9 +112,10 @@ impl SessionShare {
         Self { sessions, max_broker_bytes }
     }
 
+    /// Returns at least 1, because the leader takes 0 to mean a fetcher that does not download.
     pub(super) fn mib(&self) -> u32 {
         let bytes = self.max_broker_bytes / self.sessions.load(Ordering::Relaxed);
-        u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
+        u32::try_from(bytes >> 20).unwrap_or(u32::MAX).max(1)
     }
 }
 
@@ -132,6 +133,11 @@ mod tests {
     use sakia_io::{TaskPriority, now, sleep, spawn};
 
     use super::*;
+
+    #[test]
+    fn share_below_one_mib_is_not_reported_as_none() {
+        assert_eq!(SessionShare::new(Arc::default(), 1 << 19).mib(), 1);
+    }
 
     #[test]
     fn fetch_waits_for_downloads_for_a_bounded_time() {

@@ -275,6 +275,17 @@ fn follower_whose_memory_is_too_small_for_the_bucket_catches_up_directly() {
     fixture.load.acks.set(1);
     assert!(fixture.restart(2, 5 * SECOND) < 15 * SECOND);
     assert!(fixture.direct_bytes() > 300 * MB);
+
+    // A fallback counts once per partition, and not again each time that the partition catches up.
+    fixture.run_for(500 * MS);
+    let partitions = u64::from(PARTITIONS.unsigned_abs());
+    let fallbacks = fixture.cluster.metric("sakia_wal_fallbacks_total", "no_progress");
+    assert!((partitions..=4 * partitions).contains(&fallbacks), "{fallbacks} fallbacks");
+
+    // It also ends for the partitions that have become idle.
+    let in_fallback = |fixture: &Fixture| fixture.cluster.metric("sakia_wal_fallback_partitions", "");
+    fixture.load.partitions.set(1);
+    assert!(fixture.run_until(MINUTE, |fixture| in_fallback(fixture) <= 1).is_some());
 }
 
 #[test]

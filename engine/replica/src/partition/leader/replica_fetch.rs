@@ -150,6 +150,7 @@ impl Leader {
             FetchPlan::References(_) => self.wal.direct_replication.leave(params.broker),
             FetchPlan::Empty { .. }
                 if fetch.wants == FetchPreference::References
+                    && !situation.read_ahead_limit.is_direct
                     && fetch.fetch_offset >= self.state.written_offset()
                     && self.wal.upload.as_ref().is_some_and(UploadProgress::is_on_time) =>
             {

@@ -78,6 +78,11 @@ impl DirectReplication {
         }
     }
 
+    /// Returns whether a follower receives records because it does not keep up with the bucket.
+    pub(super) fn has_slow_follower(&self) -> bool {
+        self.followers.values().any(|reason| *reason == FallbackReason::NoProgress)
+    }
+
     /// Returns whether the follower was in a fallback.
     fn end_fallback(&mut self, follower: BrokerId) -> bool {
         let was_in_fallback = self.followers.remove(&follower).is_some();

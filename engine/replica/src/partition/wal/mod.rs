@@ -81,9 +81,10 @@ impl LeaderWal {
         self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback())
     }
 
-    /// Returns whether followers receive the record at `offset` from the leader, and so need not wait for an upload.
+    /// Returns whether a follower receives the record at `offset` from the leader, and so need not wait for an upload.
     pub(super) fn is_sent_directly(&self, offset: Offset) -> bool {
         self.upload.as_ref().is_none_or(|upload| upload.is_in_fallback() || upload.bypass_reason(offset).is_some())
+            || self.direct_replication.has_slow_follower()
     }
 
     /// Returns the referenced bytes that a fetch from `fetch_offset` confirms.
