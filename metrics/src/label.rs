@@ -30,6 +30,20 @@ pub fn label_value(name: Option<&[u8]>) -> Cow<'_, str> {
     }
 }
 
+/// Like [`label_value`], but a name that is too long ends in a hash of all of it, so that it has its own series.
+pub fn distinct_label_value(name: &str) -> String {
+    if name.len() <= LABEL_BYTES_MAX {
+        return label_value(Some(name.as_bytes())).into_owned();
+    }
+    let suffix = format!("~{:08x}", crc32c::crc32c(name.as_bytes()));
+    format!("{}{suffix}", &name[..name.floor_char_boundary(LABEL_BYTES_MAX - suffix.len())])
+}
+
+/// Returns whether a label value can only have come from a name that equals it.
+pub fn is_verbatim_label(value: &str) -> bool {
+    value != NONE && value.len() <= LABEL_BYTES_MAX - char::MAX_LEN_UTF8
+}
+
 /// Returns the longest prefix of `text` that ends at a character boundary and fits in [`LABEL_BYTES_MAX`].
 pub(crate) fn truncate_label(text: &str) -> &str {
     &text[..text.floor_char_boundary(LABEL_BYTES_MAX)]
@@ -64,5 +78,17 @@ mod tests {
     fn early_truncation_does_not_corrupt_valid_utf8() {
         let text = format!("{}\u{1f600}", "x".repeat(LABEL_BYTES_MAX - 1));
         assert_eq!(label_value(Some(text.as_bytes())), "x".repeat(LABEL_BYTES_MAX - 1));
+    }
+
+    #[test]
+    fn long_names_have_distinct_values_that_are_not_taken_for_names() {
+        let prefix = "é".repeat(LABEL_BYTES_MAX / 2);
+        let [first, second] = ["1", "2"].map(|suffix| distinct_label_value(&format!("{prefix}{suffix}")));
+        assert!(first != second && first.len() <= LABEL_BYTES_MAX, "{first}");
+        assert_eq!(distinct_label_value(&prefix), prefix);
+        assert_eq!(
+            [&first, "", "orders"].map(|name| is_verbatim_label(&distinct_label_value(name))),
+            [false, false, true]
+        );
     }
 }

@@ -49,7 +49,7 @@ mod window;
 
 pub use declare::{Declaration, Series, Summary};
 pub use gauge_guard::GaugeGuard;
-pub use label::{LABEL_BYTES_MAX, NONE, OTHER, label_value};
+pub use label::{LABEL_BYTES_MAX, NONE, OTHER, distinct_label_value, is_verbatim_label, label_value};
 pub use limit::{LimitGauge, Limits};
 pub use local::{LocalCounter, LocalGauge, LocalHistogram};
 pub use parse::{Sample, samples};

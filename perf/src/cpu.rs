@@ -5,6 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use procfs::FromRead;
+use procfs::process::Status;
 use sakia_bench::cpu_time::{ProcessTimes, ThreadTimes};
 use sakia_bench::error::BenchError;
 use sakia_config::CpuList;
@@ -56,9 +58,9 @@ pub(crate) struct CpuSets {
 impl CpuSets {
     /// Divides the CPUs on which the calling thread may run.
     pub(crate) fn detect() -> Result<Self, BenchError> {
-        let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
-        let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
-        let allowed = parse_list(list.unwrap_or_default());
+        let ranges = Status::from_file("/proc/thread-self/status").ok().and_then(|status| status.cpus_allowed_list);
+        let allowed: Vec<usize> =
+            ranges.into_iter().flatten().flat_map(|(first, last)| first as usize..=last as usize).collect();
         let first = allowed.first().ok_or_else(|| BenchError::new("failed to read the CPU affinity from /proc"))?;
         let siblings = fs::read_to_string(format!("/sys/devices/system/cpu/cpu{first}/topology/thread_siblings_list"));
         Ok(Self::divide(&allowed, &parse_list(&siblings.unwrap_or_default())))
@@ -88,13 +90,6 @@ fn parse_list(list: &str) -> CpuList {
 pub(crate) fn pin_this_process(cpus: &str) -> Result<(), BenchError> {
     let pid = std::process::id().to_string();
     output_of(Command::new("taskset").args(["--cpu-list", "--pid", cpus, &pid])).map(drop)
-}
-
-/// Lets the calling thread, and those that it starts, run only while no other thread wants their CPU.
-pub(crate) fn deprioritize_this_thread() -> Result<(), BenchError> {
-    let task = fs::read_link("/proc/thread-self")
-        .map_err(|error| BenchError::with_context("failed to read the thread ID from /proc", error))?;
-    output_of(Command::new("chrt").args(["--idle", "--pid", "0"]).args(task.file_name())).map(drop)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //!
 //! - `scenarios` has one module per subcommand.
 //! - `cluster` and `process` start and stop the brokers. Dropping a cluster removes its processes and data.
-//! - `runner` runs the files in `perf/workloads`, and adds the brokers' CPU time, which `cpu` reads from `/proc`.
+//! - `runner` runs the files in `perf/workloads`. `cpu` divides the CPUs, and reads the times of threads.
 //! - `metrics` reads the metrics of Sakia's brokers, and `results` prints and saves the results.
 
 mod cluster;
@@ -23,10 +23,7 @@ use clap::{Parser, Subcommand};
 use sakia_bench::error::BenchError;
 
 use crate::options::{Options, repository, target_dir};
-use crate::scenarios::{
-    attribution, behind, compaction, compare, console, cost, cpu_regression, e2e, failover, fairness, mirror, offsets,
-    queue, reads, retention, security, shards, sustained, tier, transactions,
-};
+use crate::scenarios::{compare, cpu_regression, e2e, queue, shards, sustained};
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
 #[derive(Parser)]
@@ -46,40 +43,12 @@ enum Scenario {
     Sustained(sustained::SustainedArgs),
     /// Fail if the CPU time per request has grown since the reference commit
     Cpu(cpu_regression::CpuArgs),
-    /// Measure a catch-up from the disk, and its effect on producers
-    Reads,
     /// Measure the CPU time and the usable cores of many shards, and the throughput of epoll against io_uring
     Shards,
     /// Measure the latency that the remote WAL adds to the object store's own latency
     E2e(e2e::E2eArgs),
-    /// Estimate the monthly cost of a broker, with and without WAL compression
-    Cost,
-    /// Measure how fast a restarted follower catches up
-    Behind,
-    /// Measure the throughput of reads from tiered storage, and their effect on tailing consumers
-    Tier,
-    /// Measure the CPU overhead of cost attribution (KIP-1267)
-    Attribution,
-    /// Compare the CPU time that Sakia and Apache Kafka need to compact 1 GB
-    Compaction,
-    /// Measure a producer's slowest write while retention deletes 750 segments of its partition
-    Retention,
-    /// Compare the CPU time that `sakia mirror` and MirrorMaker 2 need to copy 1 GB
-    Mirror,
-    /// Compare the CPU time that Sakia and Apache Kafka need for transactional producers
-    Transactions,
-    /// Compare the CPU time that they need for share groups, and measure how Sakia scales with their number
+    /// Compare the CPU time that Sakia and Apache Kafka need for share groups, and measure how Sakia scales with their number
     Queue,
-    /// Measure how the load time of a group coordinator depends on the number of past commits
-    Offsets,
-    /// Measure failover and a clean restart in a cluster with 20,000 partitions
-    Failover,
-    /// Measure the pages of the console with 20,000 partitions, and their effect on produce latency
-    Console,
-    /// Measure a producer's latency and the broker's memory beside the most expensive request of each API
-    Fairness(fairness::FairnessArgs),
-    /// Measure the cost of TLS, against Apache Kafka, and of 10,000 ACLs, and the accuracy of quotas
-    Security(security::SecurityArgs),
 }
 
 fn main() -> ExitCode {
@@ -97,24 +66,10 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
     let (name, runs) = match scenario {
         Scenario::Compare(args) => ("compare", compare::run(args, options)?),
         Scenario::Sustained(args) => ("sustained", sustained::run(args, options)?),
-        Scenario::Reads => ("reads", reads::run(options)?),
         Scenario::Queue => ("queue", queue::run(options)?),
         Scenario::Shards => ("shards", shards::run(options)?),
         Scenario::E2e(args) => ("e2e", e2e::run(args, options)?),
-        Scenario::Cost => ("cost", cost::run(options)?),
-        Scenario::Behind => ("behind", behind::run(options)?),
-        Scenario::Tier => ("tier", tier::run(options)?),
-        Scenario::Attribution => ("attribution", attribution::run(options)?),
-        Scenario::Security(args) => ("security", security::run(args, options)?),
-        Scenario::Console => ("console", console::run(options)?),
-        Scenario::Fairness(args) => ("fairness", fairness::run(args, options)?),
         Scenario::Cpu(args) => return cpu_regression::run(args, options),
-        Scenario::Mirror => return mirror::run(options),
-        Scenario::Compaction => return compaction::run(options),
-        Scenario::Retention => return retention::run(options),
-        Scenario::Transactions => return transactions::run(options),
-        Scenario::Offsets => return offsets::run(options),
-        Scenario::Failover => return failover::run(options),
     };
     if options.no_save {
         return Ok(());

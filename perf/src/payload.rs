@@ -6,23 +6,6 @@ use std::fmt::Write;
 const RECORDS_IN_FILE: usize = 5_000;
 const SEED: u64 = 1176;
 
-/// Returns records of 2,000 bytes, each of which has many events.
-pub(crate) fn service_logs() -> String {
-    const RECORD_BYTES: usize = 2_000;
-    let mut rng = fastrand::Rng::with_seed(SEED);
-    let mut text = String::new();
-    for _ in 0..RECORDS_IN_FILE {
-        let end = text.len() + RECORD_BYTES;
-        while text.len() < end {
-            // Writing to a string cannot fail.
-            let _ = write!(text, "{{{}}} ", event_fields(&mut rng));
-        }
-        text.truncate(end);
-        text.push('\n');
-    }
-    text
-}
-
 /// Returns records of about 200 bytes, each of which is one event.
 pub(crate) fn json_events() -> String {
     let mut rng = fastrand::Rng::with_seed(SEED);

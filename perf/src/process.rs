@@ -3,23 +3,20 @@
 //! A signal only sets [`INTERRUPT`]. Every load and every wait then ends with an error, and the destructors on the way
 //! out kill the processes and delete the directories. If this program is killed, the kernel kills its children.
 
-use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::os::unix::process::CommandExt;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use sakia_bench::error::BenchError;
+use sakia_bench::local::Process;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// The number of lines from the end of a process's log that an error message includes.
-const LOG_TAIL_LINES: usize = 15;
 
 /// Whether a signal has asked this program to stop.
 pub(crate) static INTERRUPT: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
@@ -83,77 +80,21 @@ pub(crate) fn list_dir(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// A server that is killed when this value is dropped.
-pub(crate) struct Process {
-    command: Command,
-    child: Child,
-    log: PathBuf,
-}
-
-impl Process {
-    /// Starts the program of `server`, with its arguments and environment, on the CPUs in the list `cpus`. Call this on
-    /// the main thread, because the kernel kills the process when the calling thread exits.
-    pub(crate) fn start(server: &Command, cpus: &str, log: PathBuf) -> Result<Self, BenchError> {
-        let failed = |error| BenchError::with_context(format!("failed to create {}", log.display()), error);
-        let file = File::create(&log).map_err(failed)?;
-        // Both wrappers replace themselves with the next program, so the process ID is the server's.
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "taskset", "--cpu-list", cpus]).arg(server.get_program());
-        command.args(server.get_args()).envs(server.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        // In its own process group, the server does not receive the terminal's Ctrl-C.
-        command.process_group(0).stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(file);
-        Ok(Self { child: spawn(&mut command)?, command, log })
+/// Starts the program of `server`, with its arguments and environment, on the CPUs in the list `cpus`. The process has
+/// the name of its log. Call this on the main thread, because the kernel kills the process when the calling thread
+/// exits.
+pub(crate) fn start_on(server: &Command, cpus: &str, log: &Path) -> Result<Process, BenchError> {
+    // Both wrappers replace themselves with the next program, so the process ID is the server's.
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "taskset", "--cpu-list", cpus]).arg(server.get_program());
+    for (name, value) in server.get_envs() {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
     }
-
-    pub(crate) fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    pub(crate) fn kill(&mut self) {
-        // These fail only if the process has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-
-    /// Sends the signal with this name, without its `SIG`.
-    pub(crate) fn signal(&self, name: &str) -> Result<(), BenchError> {
-        output_of(Command::new("sh").args(["-c", &format!("kill -s {name} {}", self.id())])).map(drop)
-    }
-
-    /// Requests a clean shutdown with SIGTERM, and waits until the process has exited successfully.
-    pub(crate) fn stop(&mut self) -> Result<(), BenchError> {
-        self.signal("TERM")?;
-        let status =
-            self.child.wait().map_err(|error| BenchError::with_context("failed to wait for a server", error))?;
-        if status.success() { Ok(()) } else { self.check_running() }
-    }
-
-    /// Starts the same command again. The new process may not be ready yet when this returns.
-    pub(crate) fn restart(&mut self) -> Result<(), BenchError> {
-        self.kill();
-        self.child = spawn(&mut self.command)?;
-        Ok(())
-    }
-
-    /// Fails with the end of the process's log if it has exited.
-    pub(crate) fn check_running(&mut self) -> Result<(), BenchError> {
-        let Ok(Some(status)) = self.child.try_wait() else { return Ok(()) };
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-        let name = self.log.file_stem().unwrap_or(OsStr::new("a process")).display();
-        Err(BenchError::new(format!("{name} exited ({status}); its log ends with:\n{tail}")))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-fn spawn(command: &mut Command) -> Result<Child, BenchError> {
-    command.spawn().map_err(|error| BenchError::with_context("failed to run setpriv, which is in util-linux", error))
+    command.args(server.get_args());
+    Process::start(&log.file_stem().unwrap_or_default().to_string_lossy(), command, log, None)
 }
 
 /// A new directory that is deleted with its content when this value is dropped.
@@ -179,34 +120,5 @@ impl Drop for TempDir {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             eprintln!("sakia-perf: failed to delete {}: {error}", self.0.display());
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cpu::CpuSets;
-
-    fn start_shell(script: &str, dir: &TempDir) -> Process {
-        let cpus = CpuSets::detect().unwrap().all;
-        Process::start(Command::new("sh").args(["-c", script]), &cpus, dir.path().join("server.log")).unwrap()
-    }
-
-    #[test]
-    fn dropping_removes_the_process_and_the_directory() {
-        let dir = TempDir::create_in(&std::env::temp_dir()).unwrap();
-        let process = start_shell("exec sleep 1000", &dir);
-        let paths = [PathBuf::from(format!("/proc/{}", process.id())), dir.path().to_owned()];
-        assert!(paths.iter().all(|path| path.exists()));
-        drop((process, dir));
-        assert!(!paths.iter().any(|path| path.exists()));
-    }
-
-    #[test]
-    fn exit_is_reported_with_the_end_of_the_log() {
-        let dir = TempDir::create_in(&std::env::temp_dir()).unwrap();
-        let mut process = start_shell("echo port is in use >&2; exit 3", &dir);
-        let error = wait_until("it exits", || process.check_running().map(|()| false)).unwrap_err().to_string();
-        assert!(error.starts_with("server exited") && error.ends_with("port is in use"), "{error}");
     }
 }

@@ -1,15 +1,14 @@
 //! Runs the workload files of `perf/workloads` against a cluster, and adds what the load generator cannot see from
-//! outside. It also has the orders in which scenarios repeat runs, so that noise on the machine affects all alike.
+//! outside.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use sakia_bench::RunOptions;
 use sakia_bench::cpu_time::HostTimes;
 use sakia_bench::error::BenchError;
-use sakia_bench::result::{RunResult, SeriesPoint};
+use sakia_bench::result::RunResult;
 use sakia_bench::workload::{Acks, Payload, ProducerSpec, TopicSpec, Workload};
 
 use crate::cluster::{Cluster, Topic};
@@ -17,7 +16,7 @@ use crate::cpu;
 use crate::options::{Options, repository};
 use crate::payload::json_events;
 use crate::process::{INTERRUPT, check_interrupt, write_file};
-use crate::results::{mb_per_second, median_by};
+use crate::results::mb_per_second;
 
 /// The number of consumer groups that read the workloads `production` and `sustained`.
 pub(crate) const PRODUCTION_GROUPS: usize = 2;
@@ -56,7 +55,7 @@ pub(crate) fn use_json_events(workload: &mut Workload, cluster: &Cluster) -> Res
 }
 
 /// Returns the options that run `workload` on `topic` until it ends or a signal arrives.
-pub(crate) fn run_options(cluster: &Cluster, workload: &Workload, topic: &Topic) -> RunOptions {
+fn run_options(cluster: &Cluster, workload: &Workload, topic: &Topic) -> RunOptions {
     RunOptions {
         bootstrap: cluster.bootstrap(),
         workload: Workload { topics: topic.spec.clone(), ..workload.clone() },
@@ -67,7 +66,7 @@ pub(crate) fn run_options(cluster: &Cluster, workload: &Workload, topic: &Topic)
     }
 }
 
-/// Runs a workload. The result has the brokers' CPU time from `/proc`, which is measured alike for both products.
+/// Runs a workload, and adds what is known about the cluster to the result.
 pub(crate) fn measure(
     cluster: &mut Cluster,
     label: &str,
@@ -76,12 +75,10 @@ pub(crate) fn measure(
 ) -> Result<RunResult, BenchError> {
     let options = RunOptions { label: label.to_owned(), ..run_options(cluster, workload, topic) };
     let host = HostTimes::read();
-    let mut readings = vec![cluster.broker_cpu_seconds()];
-    let result = sakia_bench::run(&options, &mut |_| readings.push(cluster.broker_cpu_seconds()));
+    let result = sakia_bench::run(&options, &mut |_| {});
     check_interrupt()?;
     // The log of a broker that has exited says more than the load generator's error.
     let mut run = result.or_else(|error| cluster.check_running().and(Err(error)))?;
-    run.brokers.get_or_insert_default().cpu_seconds = add_broker_cpu(&mut run.series, &readings);
     cluster.product.name().clone_into(&mut run.cluster.product);
     run.cluster.version = cluster.kafka_version.clone().or(run.cluster.version);
     // The load generator counts only the CPUs to which it is pinned.
@@ -128,38 +125,6 @@ pub(crate) fn measure_with_groups(
     })
 }
 
-/// Runs a workload like [`measure`], while another thread runs `background` until its flag is set.
-pub(crate) fn measure_beside(
-    cluster: &mut Cluster,
-    label: &str,
-    workload: &Workload,
-    topic: &Topic,
-    background: impl FnOnce(&Arc<AtomicBool>) -> Result<(), BenchError> + Send,
-) -> Result<RunResult, BenchError> {
-    let stop = Arc::new(AtomicBool::new(false));
-    thread::scope(|scope| {
-        let thread = scope.spawn(|| background(&stop));
-        let run = measure(cluster, label, workload, topic);
-        stop.store(true, Ordering::Relaxed);
-        thread.join().expect("the background load does not panic").and(run)
-    })
-}
-
-/// Runs a load over and over until `stop` is set, and returns the runs.
-pub(crate) fn repeat_until(options: &RunOptions, stop: &Arc<AtomicBool>) -> Result<Vec<RunResult>, BenchError> {
-    let options = RunOptions { interrupt: Arc::clone(stop), ..options.clone() };
-    let mut runs = Vec::new();
-    while !stop.load(Ordering::Relaxed) {
-        match sakia_bench::run(&options, &mut |_| {}) {
-            Ok(run) => runs.push(run),
-            // A run that is stopped may fail for having measured nothing.
-            Err(_) if stop.load(Ordering::Relaxed) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(runs)
-}
-
 /// Creates the topic of a workload, and runs the workload to write its records.
 pub(crate) fn fill(cluster: &mut Cluster, workload: &Workload) -> Result<Topic, BenchError> {
     let topic = cluster.create_topic_for(workload, &[])?;
@@ -195,36 +160,6 @@ pub(crate) fn take_turns<T>(
     Ok(results)
 }
 
-/// A run of [`run_trials`].
-pub(crate) enum Trial {
-    /// The control run with this number.
-    Control(usize),
-    Test,
-}
-
-/// Makes `count` test runs, with a control run before and after each.
-///
-/// Returns the median control and test runs by `figure`, and the relative increase from the one to the other less the
-/// noise. The noise is the median difference between consecutive control runs.
-pub(crate) fn run_trials(
-    count: usize,
-    figure: fn(&RunResult) -> f64,
-    mut run: impl FnMut(Trial) -> Result<RunResult, BenchError>,
-) -> Result<([RunResult; 2], f64), BenchError> {
-    let mut controls = vec![run(Trial::Control(0))?];
-    let mut tests = Vec::new();
-    for number in 1..=count {
-        tests.push(run(Trial::Test)?);
-        controls.push(run(Trial::Control(number))?);
-    }
-    let differences = controls.windows(2).map(|pair| (figure(&pair[0]) - figure(&pair[1])).abs());
-    let noise = median_by(differences.collect(), |difference| *difference);
-    let control = median_by(controls, figure);
-    let test = median_by(tests, figure);
-    let increase = (figure(&test) - figure(&control) - noise) / figure(&control);
-    Ok(([control, test], increase))
-}
-
 /// Replaces the name of the temporary topic in the settings with what is needed to create it again.
 fn describe_topic(run: &mut RunResult, topic: &TopicSpec) {
     let configs: Vec<String> = topic.configs.iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -234,22 +169,6 @@ fn describe_topic(run: &mut RunResult, topic: &TopicSpec) {
     if !configs.is_empty() {
         run.settings.insert("topic-config".to_owned(), configs.join(" "));
     }
-}
-
-/// Sets the brokers' CPU use of each point, and returns their CPU seconds after the warm-up. `readings` has the
-/// cumulative CPU seconds before the run and at the end of each point.
-fn add_broker_cpu(series: &mut [SeriesPoint], readings: &[f64]) -> f64 {
-    let mut start = 0.0;
-    let mut total = 0.0;
-    for (point, pair) in series.iter_mut().zip(readings.windows(2)) {
-        let used = pair[1] - pair[0];
-        point.broker_cores = Some(used / (point.seconds - start));
-        start = point.seconds;
-        if !point.is_warmup {
-            total += used;
-        }
-    }
-    total
 }
 
 #[cfg(test)]
@@ -284,21 +203,5 @@ mod tests {
         assert_eq!(latency.producer, Some(producer));
         let consumer = latency.consumer.unwrap();
         assert_eq!((consumer.partition_fetch_bytes, consumer.fetch_max_wait), (1 << 20, Duration::from_millis(500)));
-    }
-
-    #[test]
-    fn increase_is_relative_to_the_control_runs_and_excludes_their_noise() {
-        let mut figures = [2.0, 3.0, 2.2, 2.6, 2.0, 2.5, 1.8].into_iter();
-        let run = |_| Ok(RunResult { duration_seconds: figures.next().unwrap(), ..RunResult::default() });
-        let (_, increase) = run_trials(3, |run| run.duration_seconds, run).unwrap();
-        assert!((increase - 0.2).abs() < 1e-9, "{increase}");
-    }
-
-    #[test]
-    fn broker_cpu_time_excludes_the_warm_up() {
-        let point = |seconds, is_warmup| SeriesPoint { seconds, is_warmup, ..SeriesPoint::default() };
-        let mut series = [point(0.5, true), point(1.5, false), point(2.0, false)];
-        assert_eq!(add_broker_cpu(&mut series, &[10.0, 11.0, 11.5, 11.625]), 0.625);
-        assert_eq!(series.map(|point| point.broker_cores), [Some(2.0), Some(0.5), Some(0.25)]);
     }
 }

@@ -100,6 +100,8 @@ def test_restart_is_followed_by_health_and_an_election(sandbox):
     assert findings["under_replicated_partitions"] == ["orders-0"]
     files = bundle(cluster, sandbox.path / "bundle.tar.gz")
     assert "brokers/1/metrics.txt" in files and failed_files(files) == {"brokers/2"}
+    assert "kafka_controller_" in files[f"controllers/{CONTROLLER}/metrics.txt"]
+    assert "process.roles" in files[f"controllers/{CONTROLLER}/configs.json"]
 
     cluster.start(2)
     wait_until_healthy(cluster)
@@ -150,7 +152,7 @@ def test_health_and_bundle_finish_while_nodes_hang(sandbox):
         assert findings["unreachable_brokers"][0].startswith("broker 1")
 
         files = bundle(cluster, sandbox.path / "bundle.tar.gz", "--request-timeout", "2s")
-        assert failed_files(files) == {"quorum.json", "reassignments.json", "brokers/1"}
+        assert failed_files(files) == {"quorum.json", "reassignments.json", "brokers/1", "controllers"}
         assert "No controller" in files["health.txt"] and "brokers/2/configs.json" in files
 
         check = ("cluster", "health", "--request-timeout", "1s")

@@ -78,9 +78,11 @@ def test_large_objects_save_money(browser, cluster):
 
 def test_topics_share_the_cost_and_the_saving(browser):
     browser.visit("/cost")
-    browser.click("Remote WAL by topic")
-    assert [row[0] for row in browser.rows(BREAKDOWN)] == ["orders", TINY_SEGMENTS_TOPIC]
-    assert "apportioned" in browser.text(BREAKDOWN)
+    browser.click("By topic")
+    rows = browser.rows(BREAKDOWN)
+    assert {row[0] for row in rows} == {"orders", TINY_SEGMENTS_TOPIC, "__remote_log_metadata"}
+    assert [dollars(row[5]) for row in rows] == sorted((dollars(row[5]) for row in rows), reverse=True)
+    assert "The cluster, and deleted topics" in browser.text(BREAKDOWN)
     browser.screenshots("cost-topics")
     browser.visit("/cost", tab="topics", q="RECORD_")
     assert [row[0] for row in browser.rows(BREAKDOWN)] == [TINY_SEGMENTS_TOPIC]

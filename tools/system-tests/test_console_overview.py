@@ -151,7 +151,7 @@ def test_failures_change_the_verdict_and_are_explained(sandbox):
     wait_for_text("/", "#health", "down or still starting: broker 2.")
     assert "Unhealthy" in browser.text("#health") and "Partial" in browser.text("#saving")
     assert tiles(browser)["Brokers"] == "1 of 2" and int(tiles(browser)["Offline"]) >= 1
-    assert "The charts do not include broker 2." in browser.text()
+    assert "The charts do not include broker 2 after " in browser.text()
     browser.screenshots("overview-killed")
     browser.assert_accessible()
     browser.visit("/brokers")
@@ -182,8 +182,11 @@ def test_console_and_its_history_outlast_all_brokers(sandbox):
     eventually(assert_charted, 60)
     links = list(crawl(client.page))
 
-    for node in BROKERS:
-        cluster.kill(node)
+    cluster.kill(2)
+    wait_for("the loss of broker 2", lambda: browser.visit("/") and "1 of 2" in browser.text(), 60)
+    assert_charted()
+    browser.screenshots("overview-past-traffic")
+    cluster.kill(1)
     assert [link for link in links if client.get(link).status not in (200, 503)] == []
     browser.visit("/topics")
     assert "orders" in browser.text() and browser.texts(".notice")

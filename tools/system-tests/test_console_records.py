@@ -149,6 +149,29 @@ def test_search_of_highly_compressed_records_ends_and_continues(cluster, client)
     assert found == [(0, 130)] and pages > 1
 
 
+def test_escaped_json_seconds_mistakes_long_headers_and_future_records(cluster, client, browser):
+    create(cluster, "people", [[1], [1]], {"message.timestamp.after.max.ms": 1 << 50, "retention.ms": -1})
+    header = (b"trace", b"t" * 5000 + b"END")
+    named = batches.record(0, json.dumps({"name": "Müller"}).encode(), headers=[header])
+    append(cluster, "people", batches.batch([named], timestamp=START_MS), batch_of(b"recent"))
+    future = [batches.record(index, b"future") for index in range(40)]
+    append(cluster, "people", batches.batch(future, timestamp=batches.now_ms() + 86_400_000), partition=1)
+
+    assert search(client, topic="people", q="Müller")[0] == [(0, 0)]
+    assert search(client, topic="people", q="key", partition=0, time=START_MS // 1000 + 1)[0] == [(0, 1)]
+    browser.visit("/records", topic="people", live="true")
+    assert {"recent", "future"} <= {row[4] for row in browser.rows()}
+
+    browser.visit("/records", status=400, topic="people", q="Müller", time="yesterday")
+    assert browser.evaluate("['q', 'time'].map(name => document.querySelector(`[name=${name}]`).value)") == ["Müller", "yesterday"]
+    inspect(browser, "records-mistake")
+    browser.fill(time="")
+    browser.click("Show records")
+    browser.click("0")
+    assert header[1].decode() in browser.text()
+    inspect(browser, "record-headers")
+
+
 def test_live_tail_shows_the_newest_records_until_it_is_paused(cluster, client, browser):
     def values():
         return [row[4] for row in browser.rows()]

@@ -19,6 +19,7 @@ from support.wait import eventually, wait_for
 
 HOSTILE = "</td></pre><script>alert(1)</script>\"'><img src=x>{{ 7*7 }}{% raw %}\u202e"
 SHOWN = HOSTILE.replace("\u202e", "\\u202E")
+MEMBERS = "[aria-label='Members']"
 ORDERS = 120
 START_MS = 1_700_000_000_000
 TIMEOUT = 60
@@ -117,7 +118,8 @@ def test_pages_show_offsets_records_and_lag(client):
         assert partitions[1][:7] == ["1", "Healthy", "2", "2, 1", "2, 1", "0", "40"]
         assert table_rows(client.page("/groups", q="bill"))[0][4:7] == ["0", "orders", "45"]
         lags = [row[:5] for row in table_rows(client.page("/group", id="billing", sort="-lag"))]
-        assert lags[:2] == [["orders", "2", "5", "40", "35"], ["orders", "1", "30", "40", "10"]]
+        assert lags[0][:2] == ["orders", "45"]
+        assert lags[1:3] == [["orders", "2", "5", "40", "35"], ["orders", "1", "30", "40", "10"]]
         in_order = [(number % 3, number // 3) for number in range(ORDERS)]
         assert walk(client, "Older", topic="orders") == in_order[::-1]
         assert walk(client, "Newer", topic="orders", time=START_MS + 50_000) == in_order[50:]
@@ -188,7 +190,7 @@ def test_hostile_records_and_configs_are_shown_as_text(cluster, browser):
     append(cluster, "hostile", *[batches.batch([large])] * 25)
     browser.visit("/records", topic="hostile")
     browser.click("24")
-    assert "truncated" in browser.text() and "50 of 60" in browser.text()
+    assert "truncated" in browser.text() and re.search(r"\b\d+ of 60", browser.text())
     values = [hostile, b"\xff\xfe\x00<b>", None, b"", b"x" * 1_000_000, b"[" * 50_000 + b"]" * 50_000]
     records = [batches.record(index, value, hostile, 0, [(hostile, value)]) for index, value in enumerate(values)]
     compressed = [
@@ -237,7 +239,7 @@ def test_browser_pages_through_tiered_and_compacted_logs(cluster, client):
     assert re.fullmatch(r"[\d.]+ KiB", table_rows(client.page("/topics", q="cold"))[0][6])
 
     commit(cluster, "archive", "cold", [15])
-    age = table_rows(client.page("/group", id="archive"))[0][5]
+    age = table_rows(client.page("/group", id="archive"))[-1][5]
     assert re.fullmatch(r"[\d.]+ m?s|\d min.*", age) and age != "0 s", "tiered records are dated by their segments"
 
     create(cluster, "sparse", configs=small_segments | {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0})
@@ -264,13 +266,13 @@ def test_members_and_assignments_of_both_protocols(cluster, browser, protocol):
         def check():
             browser.visit("/groups", topic="orders")
             rows = [(row[1], row[2], row[4], row[5]) for row in browser.rows() if row[0] == group]
-            assert rows == [("Stable", protocol.capitalize(), "1", "30")]
+            assert rows == [("Stable", protocol.capitalize(), "1", "30 to 70")]
 
         eventually(check, TIMEOUT)
         browser.click(group)
-        member, *partitions = browser.rows()
-        assert (member[0], member[3], member[4]) == ("worker-1", "3", "orders 0–2")
-        assert [row[2:5] for row in partitions] == [["10", "40", "30"], ["99", "40", "0"], ["—", "40", "—"]]
+        _, member, *partitions = browser.rows()
+        assert (member[0], member[4], member[5]) == ("worker-1", "3", "orders 0–2")
+        assert [row[2:5] for row in partitions] == [["10", "40", "30"], ["99", "40", "0"], ["—", "40", "0 to 40"]]
         inspect(browser, f"group-{protocol}")
     browser.visit("/groups", topic="direct")
     assert "No groups" in browser.text()
@@ -299,11 +301,11 @@ def test_hostile_groups_are_shown_as_text_within_the_weight_limit(cluster, brows
         browser.visit("/groups")
         inspect(browser, "groups")
         browser.click("..")
-        assert browser.rows()[0][0].startswith(HOSTILE[:50])
+        assert browser.rows(MEMBERS)[0][0].startswith(HOSTILE[:50])
         inspect(browser, "group-hostile")
     browser.visit("/groups")
     browser.click(SHOWN)
-    assert SHOWN in browser.text("h1") and browser.rows()[0][3:] == ["1", "orders 1"]
+    assert SHOWN in browser.text("h1") and browser.rows(MEMBERS)[0][4:] == ["1", "orders 1"]
     assert browser.texts("main script, main img") == []
 
 

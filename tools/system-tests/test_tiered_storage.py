@@ -184,7 +184,7 @@ def test_attributed_and_internal_reads_add_up_to_the_bucket_ledger(cluster):
 
 def test_partition_metrics_are_aggregated_by_default(cluster):
     log_series = [series for series in cluster.metrics(1) if series.startswith("kafka_log_log_")]
-    assert log_series and all('partition="shard-' in series for series in log_series)
+    assert log_series and all('partition="all"' in series for series in log_series)
     # Dashboards discover topics through this metric.
     assert cluster.metric_by_label("kafka_cluster_partition_replicascount", "topic")[TOPIC] == 2
 

@@ -26,6 +26,7 @@ mod describe;
 mod dynamic;
 mod group;
 mod host;
+mod ignored;
 pub mod internal_topics;
 mod keys;
 mod listeners;
@@ -65,6 +66,7 @@ pub use group::{
     ShareBrokerConfig, ShareGroupConfig, StreamsGroupConfig,
 };
 pub use host::{HostResources, IoDriverChoice};
+pub use ignored::why_ignored;
 pub use keys::{
     BROKER_KEYS, CORDONED_LOG_DIRS, ConfigKey, ConfigType, GROUP_KEYS, MIN_INSYNC_REPLICAS, TOPIC_KEYS,
     UNCLEAN_ELECTION, find_key, find_scoped_key,

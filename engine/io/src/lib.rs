@@ -41,6 +41,7 @@ pub mod driver;
 mod executor;
 mod file;
 pub mod fs;
+pub mod host;
 mod instant;
 pub mod limits;
 mod linux;

@@ -6,6 +6,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use procfs::KernelVersion;
+use procfs::process::{Limit, LimitValue, Limits, Process};
+
 use crate::fs::is_disk_full;
 use crate::limits::OPEN_FILES_MIN;
 use crate::linux::direct_io_flags;
@@ -13,7 +16,7 @@ use crate::memory::{Arena, BLOCK};
 
 /// The first kernel version that supports all of `IORING_SETUP_DEFER_TASKRUN`, `IORING_SETUP_SUBMIT_ALL` and
 /// `IORING_OP_MSG_RING`.
-const KERNEL_MIN: (u32, u32) = (6, 1);
+const KERNEL_MIN: KernelVersion = KernelVersion { major: 6, minor: 1, patch: 0 };
 const PROBE: &str = ".direct-io-probe";
 
 /// The reason why io_uring cannot be used, and how to change that.
@@ -124,16 +127,13 @@ pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
 
 /// Returns the process's limit on open file descriptors, or `None` if it is unlimited or unknown.
 pub(crate) fn open_files_limit() -> Option<u64> {
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    soft_limit(&limits, "Max open files").and_then(|limit| limit.parse().ok())
+    soft_limit(|limits| limits.max_open_files)
 }
 
 /// Returns advice to append to the error of a failed write in `dir`, or an empty string if the OS error is
 /// self-explanatory.
 pub fn write_remedy(error: &io::Error, dir: &Path) -> String {
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let file_bytes_max = soft_limit(&limits, "Max file size").and_then(|limit| limit.parse().ok());
-    remedy(error.raw_os_error(), file_bytes_max, dir)
+    remedy(error.raw_os_error(), soft_limit(|limits| limits.max_file_size), dir)
 }
 
 fn remedy(code: Option<i32>, file_bytes_max: Option<u64>, dir: &Path) -> String {
@@ -163,22 +163,19 @@ fn remedy(code: Option<i32>, file_bytes_max: Option<u64>, dir: &Path) -> String 
     }
 }
 
-/// Parses the major and minor version, for example `(6, 18)` from `6.18.44-generic`.
-fn kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.trim().split(|c: char| !c.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-}
-
-/// Returns the named soft limit from the contents of `/proc/self/limits`. The value may be `unlimited`.
-fn soft_limit<'a>(limits: &'a str, name: &str) -> Option<&'a str> {
-    limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()
+/// Returns one of the process's soft limits, or `None` if it is unlimited or unknown.
+fn soft_limit(select: fn(Limits) -> Limit) -> Option<u64> {
+    match select(Process::myself().ok()?.limits().ok()?).soft_limit {
+        LimitValue::Value(limit) => Some(limit),
+        LimitValue::Unlimited => None,
+    }
 }
 
 /// Fails if the kernel lacks features of io_uring that a shard needs.
 pub(crate) fn check_kernel_version() -> Result<(), IoUringError> {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    if kernel_version(&release).is_some_and(|version| version < KERNEL_MIN) {
-        return Err(IoUringError::KernelTooOld { version: release.trim().to_owned() });
+    let version = crate::host::kernel_release();
+    if version.parse::<KernelVersion>().is_ok_and(|version| version < KERNEL_MIN) {
+        return Err(IoUringError::KernelTooOld { version });
     }
     Ok(())
 }
@@ -197,9 +194,8 @@ fn explain_ring_error(error: io::Error, disabled: &str) -> IoUringError {
         Some(libc::ENOSYS | libc::EINVAL | libc::EOPNOTSUPP) => IoUringError::Unsupported(error),
         None if error.kind() == io::ErrorKind::Unsupported => IoUringError::Unsupported(error),
         Some(libc::ENOMEM) => {
-            let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-            let limit = soft_limit(&limits, "Max locked memory").unwrap_or("unknown").to_owned();
-            IoUringError::MemlockLimitTooLow { error, limit }
+            let limit = soft_limit(|limits| limits.max_locked_memory);
+            IoUringError::MemlockLimitTooLow { error, limit: limit.map_or("unknown".to_owned(), |it| it.to_string()) }
         }
         _ => IoUringError::Setup(error),
     }
@@ -220,7 +216,8 @@ fn check_log_dir(dir: &Path) -> Result<(), PreflightError> {
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
-        let file_system = file_system_of(&mounts, &dir).unwrap_or("an unknown file system").to_owned();
+        let file_system =
+            crate::host::mount_of(&mounts, &dir).map_or("an unknown file system".to_owned(), |it| it.fs_type);
         PreflightError::NoDirectIo { dir, file_system, error }
     })?;
     removed.map_err(unusable)
@@ -234,29 +231,9 @@ fn write_direct(probe: &Path) -> io::Result<()> {
     file.write_all(&writer.lease(block))
 }
 
-/// Returns the file system type of the mount that contains `path`. The longest matching mount point wins, and the later
-/// mount wins a tie.
-fn file_system_of<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
-    let mounts = mounts.lines().filter_map(|line| {
-        let (before, after) = line.split_once(" - ")?;
-        let point = before.split(' ').nth(4)?;
-        path.starts_with(point).then_some((point.len(), after.split(' ').next()?))
-    });
-    mounts.max_by_key(|(len, _)| *len).map(|(_, file_system)| file_system)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn versions_are_compared_as_numbers() {
-        assert_eq!(kernel_version("6.18.44-fc-v857\n"), Some((6, 18)));
-        assert!(kernel_version("6.0.19").unwrap() < KERNEL_MIN);
-        assert!(kernel_version("5.15.0-91-generic").unwrap() < KERNEL_MIN);
-        assert!(kernel_version("6.10").unwrap() > KERNEL_MIN);
-        assert_eq!(kernel_version("strange"), None);
-    }
 
     #[test]
     fn write_remedy_names_directory_or_limit() {
@@ -268,24 +245,6 @@ mod tests {
         assert!(text(libc::EFBIG, None).contains("log.segment.bytes"));
         assert!(text(libc::EDQUOT, None).contains("quota"));
         assert_eq!(text(libc::EINVAL, None) + &text(libc::EIO, Some(7)), "", "unknown causes get no advice");
-    }
-
-    #[test]
-    fn the_soft_limit_is_the_first_number() {
-        let limits = "Limit   Soft Limit  Hard Limit  Units\nMax open files            1024      524288      files\n\
-                      Max locked memory         unlimited   unlimited            bytes\n";
-        assert_eq!(soft_limit(limits, "Max open files"), Some("1024"));
-        assert_eq!(soft_limit(limits, "Max locked memory"), Some("unlimited"));
-        assert_eq!(soft_limit(limits, "Max cpu time"), None);
-    }
-
-    #[test]
-    fn the_innermost_mount_names_the_file_system() {
-        let mounts = "22 1 254:0 / / rw - ext4 /dev/vda rw\n30 22 0:26 / /data rw shared:4 - overlay overlay rw\n\
-                      31 30 0:27 / /data/fast rw - tmpfs tmpfs rw\n";
-        assert_eq!(file_system_of(mounts, Path::new("/data/fast/topic")), Some("tmpfs"));
-        assert_eq!(file_system_of(mounts, Path::new("/data/faster")), Some("overlay"));
-        assert_eq!(file_system_of(mounts, Path::new("/home")), Some("ext4"));
     }
 
     #[test]

@@ -45,7 +45,8 @@ async fn query(kafka: &KafkaClient, (topic, index): &TopicPartition, random: &mu
         offset: i64::try_from(random.within(0..end)).expect("the offset is small"),
     });
     let leader = kafka.peer(leader)?;
-    let response = leader.call(&DescribeLagRequest { offsets: offsets.to_vec() }, 0, REQUEST_TIMEOUT).await?;
+    let request = DescribeLagRequest { offsets: offsets.to_vec(), include_rates: true };
+    let response = leader.call(&request, 0, REQUEST_TIMEOUT).await?;
     for (LagOffset { offset, .. }, lag) in offsets.iter().zip(&response.lags) {
         let has_caught_up = (0..=*offset).contains(&lag.high_watermark);
         assert!(!has_caught_up || lag.lag_ms == 0, "offset {offset} of {topic}-{index} has no lag: {lag:?}");

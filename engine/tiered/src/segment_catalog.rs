@@ -17,6 +17,7 @@ use std::time::Duration;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::tiered::{RemoteLogEvent, RemoteSegmentMetadata, SegmentState};
+use sakia_replica::partition::remote_reader::TimestampEstimate;
 
 /// A segment in tiered storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -184,13 +185,14 @@ impl SegmentCatalog {
 
     /// Estimates the timestamp (ms) of the record at `offset`, as if the records of its segment had arrived evenly
     /// since the end of the previous one. In the first segment, the result is that segment's largest timestamp.
-    pub fn estimate_timestamp(&self, offset: Offset, epochs: &EpochCache) -> Option<i64> {
+    pub fn estimate_timestamp(&self, offset: Offset, epochs: &EpochCache) -> Option<TimestampEstimate> {
         let (segment, _) = self.find(offset, epochs)?;
         let RemoteSegmentMetadata { base, next, max_timestamp_ms: end_ms, .. } = segment.metadata;
         let previous = base.previous().and_then(|last| self.find(last, epochs));
         let start_ms = previous.map_or(end_ms, |(previous, _)| previous.metadata.max_timestamp_ms.min(end_ms));
         let remaining = next.get() - 1 - offset.max(base).get();
-        Some(end_ms - end_ms.saturating_sub(start_ms).saturating_mul(remaining) / (next.get() - base.get()).max(1))
+        let earlier_ms = end_ms.saturating_sub(start_ms).saturating_mul(remaining) / (next.get() - base.get()).max(1);
+        Some(TimestampEstimate { timestamp_ms: end_ms - earlier_ms, is_upper_bound: start_ms == end_ms })
     }
 
     /// Returns the offset up to which the log with this epoch history has been copied.
@@ -408,7 +410,9 @@ mod tests {
         };
         let catalog = catalog_of(&[ending_at(1, 0, 1_000), ending_at(2, 10, 2_000), ending_at(3, 20, 500)].concat());
         let estimate = |offset| catalog.estimate_timestamp(Offset::new(offset), &EpochCache::of(&[(0, 0)]));
-        assert_eq!([0, 10, 14, 19, 20].map(estimate), [1_000, 1_100, 1_500, 2_000, 500].map(Some));
+        let estimates = [0, 10, 14, 19, 20].map(|offset| estimate(offset).unwrap());
+        assert_eq!(estimates.map(|it| it.timestamp_ms), [1_000, 1_100, 1_500, 2_000, 500]);
+        assert_eq!(estimates.map(|it| it.is_upper_bound), [true, false, false, false, true]);
         assert_eq!(estimate(30), None);
     }
 

@@ -23,7 +23,7 @@ use sakia_replica::cluster::stores::StoreHandle;
 use sakia_replica::metrics::cost::CostLedger;
 use sakia_replica::metrics::{millionths, to_gauge_value};
 use sakia_replica::partition::remote_reader::{
-    RemoteAuxState, RemoteFetch, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
+    RemoteAuxState, RemoteFetch, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader, TimestampEstimate,
 };
 use sakia_replica::partition::{LocalReplica, Partition};
 use sakia_replica::replica_manager::{PARTITIONS_PER_YIELD, PeerPool, ReplicaListener, ReplicaManager};
@@ -407,7 +407,7 @@ impl RemoteReader for TieredStorage {
         })
     }
 
-    fn estimate_timestamp(&self, replica: &LocalReplica, offset: Offset) -> Option<i64> {
+    fn estimate_timestamp(&self, replica: &LocalReplica, offset: Offset) -> Option<TimestampEstimate> {
         let state = self.partitions.of_replica(replica)?;
         state.log().with_epochs(|epochs| state.catalog.borrow().estimate_timestamp(offset, epochs))
     }

@@ -50,6 +50,8 @@ fn update_costs(
         retention: wal.retention,
         sequenced: uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
         deleted_byte_seconds: deleted.update(requests.counts().sent_bytes, settings),
+        fill_gets: metrics.fill_gets.value(),
+        fill_received_bytes: metrics.fill_received_bytes.value(),
         ..metrics.network_usage()
     };
     metrics.publish_requests(&usage.requests);

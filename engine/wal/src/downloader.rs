@@ -215,6 +215,11 @@ impl Downloader {
             })
         };
         let selected = select_slices(&request.object, &downloaded, position)?;
+        if selected.is_fill() {
+            let bytes = downloaded.0.iter().map(|(_, part)| part.len()).sum();
+            metrics.cost.fill_gets.add(u64::from_usize(downloaded.0.len()));
+            metrics.cost.fill_received_bytes.add(u64::from_usize(bytes));
+        }
         let reference = &request.object.object;
         if reference.is_sequenced()
             && let Some(head) = downloaded.head(reference)

@@ -19,6 +19,8 @@ const JVM_OPTIONS: [&str; 8] = [
     "-XX:+ExplicitGCInvokesConcurrent",
     "-XX:MaxInlineLevel=15",
 ];
+/// What precedes the version in the name of the main jar.
+const JAR_PREFIX: &str = "kafka_2.13-";
 const CLUSTER_ID: &str = "c2FraWEtcGVyZi1rYWZrYQ";
 
 /// The configs that differ from Kafka's defaults.
@@ -31,53 +33,36 @@ const CLUSTER_ID: &str = "c2FraWEtcGVyZi1rYWZrYQ";
 pub(super) const CONFIGS: &str =
     "log.initial.task.delay.ms=0\nlog.segment.delete.delay.ms=100\nmetadata.max.idle.interval.ms=0\n";
 
-pub(crate) struct KafkaJars {
+pub(super) struct KafkaJars {
     dir: PathBuf,
     pub(super) version: String,
 }
 
 impl KafkaJars {
     /// Uses the jars in `dir`. If there are none, Maven first downloads those that the integration tests use.
-    pub(crate) fn find_or_download(dir: PathBuf) -> Result<Self, BenchError> {
-        Self::from_pom(dir, "pom.xml", "kafka_2.13-")
-    }
-
-    /// Like [`Self::find_or_download`], for Kafka Connect and MirrorMaker 2, whose jars are in a subdirectory.
-    pub(crate) fn find_or_download_connect(dir: &Path) -> Result<Self, BenchError> {
-        Self::from_pom(dir.join("connect"), "connect-pom.xml", "connect-runtime-")
-    }
-
-    /// `jar_prefix` is what precedes the version in the name of the main jar.
-    fn from_pom(dir: PathBuf, pom: &str, jar_prefix: &str) -> Result<Self, BenchError> {
-        if jar_version(&dir, jar_prefix).is_none() {
+    pub(super) fn find_or_download(dir: PathBuf) -> Result<Self, BenchError> {
+        if jar_version(&dir).is_none() {
             println!("downloading Apache Kafka to {}", dir.display());
-            let pom = repository().join("tools/system-tests/java").join(pom);
+            let pom = repository().join("tools/system-tests/java/pom.xml");
             let output = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
             let output = format!("-DoutputDirectory={}", output.display());
             output_of(Command::new("mvn").args(["-B", "-q", "dependency:copy-dependencies", &output, "-f"]).arg(pom))?;
         }
-        let version = jar_version(&dir, jar_prefix)
-            .ok_or_else(|| BenchError::new(format!("{} does not contain {jar_prefix}*.jar", dir.display())))?;
+        let version = jar_version(&dir)
+            .ok_or_else(|| BenchError::new(format!("{} does not contain {JAR_PREFIX}*.jar", dir.display())))?;
         Ok(Self { dir, version })
     }
 
     /// Formats the log directory of a node, and returns the command that runs it.
     pub(super) fn prepare_node(&self, properties: &Path) -> Result<Command, BenchError> {
         output_of(self.java().args(["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c"]).arg(properties))?;
-        let mut command = self.server();
-        command.arg("kafka.Kafka").arg(properties);
+        let mut command = self.java();
+        command.args(JVM_OPTIONS).arg("kafka.Kafka").arg(properties);
         Ok(command)
     }
 
-    /// Like [`Self::java`], with the options of a server.
-    pub(crate) fn server(&self) -> Command {
-        let mut command = self.java();
-        command.args(JVM_OPTIONS);
-        command
-    }
-
     /// Returns a `java` command with the jars on its class path.
-    pub(crate) fn java(&self) -> Command {
+    fn java(&self) -> Command {
         let log_config = repository().join("tools/system-tests/java/log4j2.xml");
         let mut command = Command::new("java");
         command.arg(format!("-Dlog4j2.configurationFile={}", log_config.display())).arg("-cp").arg(self.dir.join("*"));
@@ -85,7 +70,7 @@ impl KafkaJars {
     }
 }
 
-fn jar_version(dir: &Path, prefix: &str) -> Option<String> {
+fn jar_version(dir: &Path) -> Option<String> {
     list_dir(dir)
-        .find_map(|jar| Some(jar.file_name()?.to_str()?.strip_prefix(prefix)?.strip_suffix(".jar")?.to_owned()))
+        .find_map(|jar| Some(jar.file_name()?.to_str()?.strip_prefix(JAR_PREFIX)?.strip_suffix(".jar")?.to_owned()))
 }

@@ -3,7 +3,6 @@
 //! Both products get the same topology and the same configs. Every topic has a replica on every broker.
 
 mod kafka;
-mod security;
 mod topic;
 
 use std::net::{Ipv4Addr, TcpStream};
@@ -13,16 +12,14 @@ use std::time::{Duration, Instant};
 use std::{slice, thread};
 
 use sakia_bench::error::BenchError;
-use sakia_bench::ports::free_ports;
+use sakia_bench::local::{self, KEYSTORE_FILE, Process, TRUSTSTORE_FILE, free_ports};
 use sakia_client::{Bootstrap, BrokerAddress, Client, Connector};
 
-pub(crate) use self::kafka::KafkaJars;
-pub(crate) use self::security::{ClientSecurity, GUEST_USER, SASL_PASSWORD, SASL_USER};
-use self::security::{KEYSTORE_FILE, TRUSTSTORE_FILE};
+use self::kafka::KafkaJars;
 pub(crate) use self::topic::Topic;
 use crate::cpu::{self, CpuSets};
 use crate::options::Options;
-use crate::process::{Process, TempDir, check_interrupt, sync, wait_until, write_file};
+use crate::process::{TempDir, check_interrupt, start_on, sync, wait_until, write_file};
 
 /// The topic configs that select the remote WAL. Topics without them use direct replication.
 pub(crate) const REMOTE_WAL: &[(&str, &str)] = &[("remote.wal.storage.enable", "true")];
@@ -65,7 +62,8 @@ pub(crate) struct ClusterSpec {
     pub(crate) pinning: Option<CpuSets>,
     /// The option of `sakia bucket` that selects its latency. `None` starts no bucket.
     pub(crate) bucket_option: Option<String>,
-    pub(crate) security: ClientSecurity,
+    /// Whether clients, brokers and the bucket use TLS. The controller never does.
+    pub(crate) has_tls: bool,
     /// Additional lines of every node's `server.properties`.
     pub(crate) configs: Vec<String>,
 }
@@ -79,7 +77,7 @@ impl ClusterSpec {
             brokers: 2,
             pinning: None,
             bucket_option: Some("--profile=s3-express".to_owned()),
-            security: ClientSecurity::Plaintext,
+            has_tls: false,
             configs: configs.iter().map(|&line| line.to_owned()).collect(),
         }
     }
@@ -96,12 +94,12 @@ impl ClusterSpec {
             Product::Sakia => Self::sakia(&[&configs[..], &[SHORT_WAL_RETENTION]].concat()),
             Product::Kafka => Self::without_bucket(product, 3, &configs),
         };
-        Self { brokers: 3, security: ClientSecurity::Tls, ..spec }
+        Self { brokers: 3, has_tls: true, ..spec }
     }
 
     /// Describes one broker that has a CPU to itself.
-    pub(crate) fn pinned(product: Product, security: ClientSecurity, configs: &[&str], cpus: &CpuSets) -> Self {
-        Self { security, pinning: Some(cpus.clone()), ..Self::without_bucket(product, 1, configs) }
+    pub(crate) fn pinned(product: Product, has_tls: bool, configs: &[&str], cpus: &CpuSets) -> Self {
+        Self { has_tls, pinning: Some(cpus.clone()), ..Self::without_bucket(product, 1, configs) }
     }
 }
 
@@ -120,9 +118,8 @@ pub(crate) struct Cluster {
     /// The version of Apache Kafka. Sakia reports its own.
     pub(crate) kafka_version: Option<String>,
     pub(crate) brokers: Vec<Broker>,
-    pub(crate) controller: BrokerAddress,
     connector: Connector,
-    /// The bucket, the controller and the console.
+    /// The bucket and the controller.
     services: Vec<Process>,
     bucket_dir: Option<TempDir>,
     dir: TempDir,
@@ -137,12 +134,12 @@ impl Cluster {
         };
         let [bucket_port, ports @ ..] = free_ports::<9>()?;
         let dir = TempDir::create_in(&options.data())?;
-        let (security_properties, connector) = spec.security.prepare(dir.path())?;
+        let (tls, connector) = if spec.has_tls { local::create_certificate(dir.path())? } else { Default::default() };
+        let protocol = if spec.has_tls { "SSL" } else { "PLAINTEXT" };
         let mut cluster = Self {
             product: spec.product,
             kafka_version: jars.as_ref().map(|jars| jars.version.clone()),
             brokers: Vec::new(),
-            controller: BrokerAddress::new("127.0.0.1", ports[0]),
             connector,
             services: Vec::new(),
             bucket_dir: None,
@@ -153,7 +150,7 @@ impl Cluster {
             None => CpuSets::detect().map(|cpus| (cpus.all.clone(), cpus.all))?,
         };
         if let Some(profile) = &spec.bucket_option {
-            cluster.start_bucket(options, bucket_port, profile, spec.security, &other_cpus)?;
+            cluster.start_bucket(options, bucket_port, profile, spec.has_tls, &other_cpus)?;
         }
         let node_binary = spec.node_binary.clone().unwrap_or_else(|| options.sakia());
         for id in CONTROLLER_ID..=spec.brokers {
@@ -161,9 +158,13 @@ impl Cluster {
             let http_port = ports[2 * id + 1];
             let name = if id == CONTROLLER_ID { "controller".to_owned() } else { format!("broker-{id}") };
             let log_dir = cluster.dir().join(&name);
-            let mut properties = node_properties(id, spec.security.protocol(), port, ports[0], &log_dir);
+            let mut properties = node_properties(id, protocol, port, ports[0], &log_dir);
             if id != CONTROLLER_ID {
-                properties += &security_properties;
+                properties += &format!(
+                    "listener.security.protocol.map={protocol}:{protocol},CONTROLLER:PLAINTEXT\n\
+                     inter.broker.listener.name={protocol}\n"
+                );
+                properties.extend(tls.iter().map(|(key, value)| format!("{key}={value}\n")));
             }
             // Unlike `--new-cluster`, the key is also known to the binary of a reference commit.
             if id == CONTROLLER_ID && jars.is_none() {
@@ -177,13 +178,13 @@ impl Cluster {
             write_file(&file, properties + &spec.configs.join("\n"))?;
             let mut command = match &jars {
                 Some(jars) => jars.prepare_node(&file)?,
-                None => sakia_command(&node_binary, &["server", "--config", &file.to_string_lossy()])?,
+                None => sakia_command(&node_binary, "server", &["--config", &file.to_string_lossy()])?,
             };
-            if spec.security == ClientSecurity::Tls {
+            if spec.has_tls {
                 command.env("AWS_CA_BUNDLE", cluster.dir().join(TRUSTSTORE_FILE));
             }
             let cpus = if id == CONTROLLER_ID { &other_cpus } else { &broker_cpus };
-            let process = Process::start(&command, cpus, log_dir.with_extension("log"))?;
+            let process = start_on(&command, cpus, &log_dir.with_extension("log"))?;
             if id == CONTROLLER_ID {
                 cluster.services.push(process);
             } else {
@@ -194,7 +195,7 @@ impl Cluster {
         }
         wait_until("the brokers have registered", || {
             cluster.check_running()?;
-            let knows_all = |broker: &Broker| known_brokers(&cluster.connector, &broker.address) == Some(spec.brokers);
+            let knows_all = |broker: &Broker| local::knows_brokers(&cluster.connector, &broker.address, spec.brokers);
             Ok(cluster.brokers.iter().all(knows_all))
         })?;
         Ok(cluster)
@@ -206,34 +207,18 @@ impl Cluster {
         options: &Options,
         port: u16,
         profile: &str,
-        security: ClientSecurity,
+        has_tls: bool,
         cpus: &str,
     ) -> Result<(), BenchError> {
         let data = self.bucket_dir.insert(TempDir::create_in(Path::new("/dev/shm"))?).path();
         let port_text = port.to_string();
-        let mut command = sakia_command(&options.sakia(), &["bucket", "--port", &port_text, profile])?;
+        let mut command = sakia_command(&options.sakia(), "bucket", &["--port", &port_text, profile])?;
         command.arg("--data").arg(data);
-        if security == ClientSecurity::Tls {
+        if has_tls {
             command.arg("--keystore").arg(self.dir().join(KEYSTORE_FILE));
         }
-        self.services.push(Process::start(&command, cpus, self.dir().join("bucket.log"))?);
-        self.wait_for_listener("the bucket listens", port)
-    }
-
-    /// Starts the console of a plaintext cluster, and returns its URL without a path.
-    pub(crate) fn start_console(&mut self, options: &Options) -> Result<String, BenchError> {
-        let [port] = free_ports::<1>()?;
-        let address = format!("127.0.0.1:{port}");
-        let broker = self.brokers[0].address.to_string();
-        let command =
-            sakia_command(&options.sakia(), &["console", "--listen", &address, "--bootstrap-server", &broker])?;
-        self.services.push(Process::start(&command, &CpuSets::detect()?.all, self.dir().join("console.log"))?);
-        self.wait_for_listener("the console listens", port)?;
-        Ok(format!("http://{address}"))
-    }
-
-    fn wait_for_listener(&mut self, condition: &str, port: u16) -> Result<(), BenchError> {
-        wait_until(condition, || {
+        self.services.push(start_on(&command, cpus, &self.dir().join("bucket.log"))?);
+        wait_until("the bucket listens", || {
             self.check_running()?;
             Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok())
         })
@@ -277,7 +262,7 @@ impl Cluster {
     }
 
     /// Returns the CPU seconds that all brokers have used since they started.
-    pub(crate) fn broker_cpu_seconds(&self) -> f64 {
+    fn broker_cpu_seconds(&self) -> f64 {
         self.brokers.iter().map(|broker| cpu::process_seconds(broker.process.id())).sum()
     }
 
@@ -330,7 +315,7 @@ fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> Str
     // The brokers share the machine, so they would pin their shards to the same CPUs.
     properties += "shard.cpus=none\n";
     if spec.bucket_option.is_some() {
-        let scheme = if spec.security == ClientSecurity::Tls { "https" } else { "http" };
+        let scheme = if spec.has_tls { "https" } else { "http" };
         let query = format!("endpoint={scheme}://127.0.0.1:{bucket_port}&region=us-east-1&path-style=true");
         // Each scenario measures one path: only topics with `REMOTE_WAL` use the bucket, and they do so at any load.
         properties += &format!(
@@ -347,20 +332,11 @@ fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> Str
 }
 
 /// Returns a command that runs the `sakia` binary at `path` with the bucket's credentials.
-pub(crate) fn sakia_command(path: &Path, args: &[&str]) -> Result<Command, BenchError> {
+fn sakia_command(path: &Path, subcommand: &str, args: &[&str]) -> Result<Command, BenchError> {
     let binary = path.canonicalize().map_err(|error| {
         BenchError::invalid(format!("{}: {error}; run `cargo build --release` or pass --sakia", path.display()))
     })?;
-    let mut command = Command::new(binary);
-    // The bucket is part of the cluster, so the user's AWS settings do not apply to it.
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AWS_")) {
-        command.env_remove(name);
-    }
-    command.args(args).env("AWS_ACCESS_KEY_ID", "sakia").env("AWS_SECRET_ACCESS_KEY", "sakia-secret");
+    let mut command = local::sakia_command(&binary, subcommand);
+    local::use_bundled_bucket(command.args(args), local::BUCKET_SECRET_KEY);
     Ok(command)
-}
-
-/// Returns the number of live brokers that the broker at `address` reports.
-fn known_brokers(connector: &Connector, address: &BrokerAddress) -> Option<usize> {
-    Some(connector.connect(address).ok()?.metadata(Some(&[])).ok()?.brokers.len())
 }

@@ -7,11 +7,8 @@ use std::time::Duration;
 
 use sakia_bench::error::BenchError;
 use sakia_bench::workload::{TopicSpec, Workload};
-use sakia_client::{ClientError, ClusterClient, NewTopic, check};
+use sakia_client::{ClientError, ClusterClient, NewTopic};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::incremental_alter_configs::{
-    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
-};
 use sakia_protocol::messages::metadata::MetadataResponsePartition;
 
 use super::Cluster;
@@ -63,19 +60,6 @@ impl Cluster {
         Ok(topic)
     }
 
-    pub(crate) fn set_topic_config(&self, topic: &str, name: &str, value: &str) -> Result<(), BenchError> {
-        const TOPIC_RESOURCE: i8 = 2;
-        let configs =
-            vec![AlterableConfig { name: name.to_owned(), config_operation: 0, value: Some(value.to_owned()) }];
-        let resources =
-            vec![AlterConfigsResource { resource_type: TOPIC_RESOURCE, resource_name: topic.to_owned(), configs }];
-        let response = self.client()?.call(&IncrementalAlterConfigsRequest { resources, validate_only: false })?;
-        for result in response.responses {
-            check(result.error_code, topic, result.error_message.as_deref())?;
-        }
-        Ok(())
-    }
-
     /// Deletes a topic, and waits until its disk space is free.
     pub(crate) fn delete_topic(&self, topic: &Topic) -> Result<(), BenchError> {
         ignore_timeout(self.client()?.delete_topics(&topic.spec.names))?;
@@ -83,7 +67,7 @@ impl Cluster {
     }
 
     /// Returns the leader and the replicas of the topic's first partition.
-    pub(crate) fn first_partition(&self, topic: &Topic) -> Result<MetadataResponsePartition, BenchError> {
+    fn first_partition(&self, topic: &Topic) -> Result<MetadataResponsePartition, BenchError> {
         let topics = self.client()?.metadata(Some(&topic.spec.names))?.topics;
         let partition = topics.into_iter().flat_map(|topic| topic.partitions).next();
         partition.ok_or_else(|| BenchError::new(format!("the metadata has no partition of {}", topic.name)))
@@ -103,12 +87,6 @@ impl Cluster {
             output_of(Command::new("dd").args([&input, "iflag=nocache", "count=0"]))?;
         }
         Ok(())
-    }
-
-    /// Returns the size of a topic's segments on all brokers, in MB.
-    pub(crate) fn segment_megabytes(&self, topic: &str) -> f64 {
-        let kilobytes = self.segments(topic).filter_map(|file| u32::try_from(file.metadata().ok()?.len() / 1000).ok());
-        kilobytes.map(f64::from).sum::<f64>() / 1000.0
     }
 
     fn segments(&self, topic: &str) -> impl Iterator<Item = PathBuf> {

@@ -1,23 +1,20 @@
 //! The `compare` scenario: runs the same workloads against Sakia and Apache Kafka.
 //!
-//! Kafka's throughput keeps rising while its JIT compiler works, so each Kafka cluster first gets a minute of load, and
-//! then an unmeasured turn of each workload. After that the systems take turns, so that noise on the machine affects
-//! them alike, and the median turn of each system is its result.
+//! The turns are those of `sakia bench compare`. Before them, each Kafka cluster gets a minute of load for its JIT
+//! compiler. The median turn of each system is saved.
 
 use std::time::Duration;
 
 use clap::Args;
+use sakia_bench::compare::{Schedule, compare};
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
 use sakia_bench::workload::{Compression, Workload};
 
-use crate::cluster::{
-    ClientSecurity, Cluster, ClusterSpec, NO_REBALANCE_DELAY, Product, REMOTE_WAL, SHORT_WAL_RETENTION, Topic,
-};
+use crate::cluster::{Cluster, ClusterSpec, NO_REBALANCE_DELAY, Product, REMOTE_WAL, SHORT_WAL_RETENTION, Topic};
 use crate::cpu::{CpuSets, pin_this_process};
 use crate::options::Options;
-use crate::results::{mb_per_cpu_second, mb_per_second, median_by, p99_ms, print_run};
-use crate::runner::{PRODUCTION_GROUPS, fill, measure_with_groups, take_turns, use_json_events, warm_up_jit, workload};
+use crate::runner::{PRODUCTION_GROUPS, fill, measure_with_groups, use_json_events, warm_up_jit, workload};
 
 /// The clusters on which a workload runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,10 +66,7 @@ const CASES: [Case; 14] = [
 
 /// A topic with this many partitions takes so long to create that all turns of a system share it.
 const SHARED_TOPIC_PARTITIONS: u32 = 1000;
-/// The minute of load does not include Kafka's code for compressed batches, so they get more unmeasured turns.
-const COMPRESSED_WARM_UP_TURNS: u8 = 6;
-/// A result gets a warning if its highest turn exceeds its lowest by more than this factor.
-const SPREAD_MAX: f64 = 1.5;
+const WARM_UP_MAX: Duration = Duration::from_mins(2);
 
 /// The arguments of `compare`.
 #[derive(Args)]
@@ -81,18 +75,12 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_delimiter = ',', value_name = "WORKLOAD,...", value_parser = CASES.map(|case| case.name))]
     pub(crate) only: Vec<String>,
     /// Number of measured turns per workload and system
-    #[arg(long, default_value_t = 3, conflicts_with = "quick", value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, default_value_t = 5, conflicts_with = "quick", value_parser = clap::value_parser!(u8).range(1..))]
     turns: u8,
     /// Measured seconds per turn; a turn ends early once it has filled a fifth of the free disk space
     #[arg(long, default_value_t = 2, conflicts_with = "quick", value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
 }
-
-/// The figure by which turns are ranked, and its unit.
-type Figure = (fn(&RunResult) -> f64, &'static str);
-
-const THROUGHPUT: Figure = (mb_per_second, "MB/s");
-const LATENCY: Figure = (p99_ms, "ms at p99");
 
 /// A product in one configuration.
 struct System {
@@ -147,9 +135,8 @@ impl Comparison {
             }
             Setup::Single | Setup::SingleWithTls => {
                 println!("starting one broker of each product on CPU {}", cpus.broker);
-                let security = if setup == Setup::Single { ClientSecurity::Plaintext } else { ClientSecurity::Tls };
                 let configs = &["offsets.topic.replication.factor=1", NO_REBALANCE_DELAY];
-                let spec = |product| ClusterSpec::pinned(product, security, configs, cpus);
+                let spec = |product| ClusterSpec::pinned(product, setup == Setup::SingleWithTls, configs, cpus);
                 (spec(Product::Kafka), spec(Product::Sakia))
             }
         };
@@ -181,21 +168,17 @@ impl Comparison {
                 shared_topics.push(cluster.create_topic_for(load, system.topic_configs)?);
             }
         }
-        let is_compressed = load.producer.as_ref().is_some_and(|producer| producer.compression != Compression::None);
-        let warm_up_turns = if is_compressed { options.full_or_quick(COMPRESSED_WARM_UP_TURNS, 1) } else { 1 };
-        for _ in 0..warm_up_turns {
-            self.run_turn(case, load, &KAFKA, shared_topics.first())?;
-        }
-        let turn = |index: usize| self.run_turn(case, load, &systems[index], shared_topics.get(index));
-        let turns = take_turns(turns, systems.len(), turn)?;
+        let names: Vec<&str> = systems.iter().map(|system| system.name).collect();
+        let schedule =
+            Schedule { turns: turns.into(), warm_up_max: options.full_or_quick(WARM_UP_MAX, Duration::ZERO) };
+        let comparison = compare(&names, schedule, |turn| {
+            self.run_turn(case, load, &systems[turn.system], shared_topics.get(turn.system))
+        })?;
         for (system, topic) in systems.iter().zip(&shared_topics) {
             self.clusters[system.cluster].delete_topic(topic)?;
         }
-        let has_fixed_rate = load.producer.as_ref().is_some_and(|producer| producer.rate.is_some());
-        let figure = if has_fixed_rate { LATENCY } else { THROUGHPUT };
-        let medians: Vec<RunResult> = turns.into_iter().map(|turns| median_turn(figure, turns)).collect();
-        print_medians(figure, &medians);
-        Ok(medians)
+        println!("\n{}\n{}", case.title, comparison.to_text());
+        Ok(comparison.median_runs())
     }
 
     fn run_turn(
@@ -220,49 +203,5 @@ impl Comparison {
             cluster.delete_topic(topic)?;
         }
         Ok(run)
-    }
-}
-
-fn median_turn((figure, unit): Figure, turns: Vec<RunResult>) -> RunResult {
-    let lowest = turns.iter().map(figure).fold(f64::INFINITY, f64::min);
-    let highest = turns.iter().map(figure).fold(0.0, f64::max);
-    let mut median = median_by(turns, figure);
-    if highest > lowest * SPREAD_MAX {
-        median.warnings.push(format!("The turns ranged from {lowest:.1} to {highest:.1} {unit}."));
-    }
-    median
-}
-
-/// Prints the result of each system, and its ratios to the first, which is Kafka.
-fn print_medians((figure, unit): Figure, medians: &[RunResult]) {
-    let kafka = &medians[0];
-    print_run(kafka);
-    for run in &medians[1..] {
-        print_run(run);
-        let ratio = figure(run) / figure(kafka);
-        let cpu_ratio = mb_per_cpu_second(run) / mb_per_cpu_second(kafka);
-        println!("    {ratio:.2} times Kafka's {unit}, {cpu_ratio:.2} times its MB per CPU second");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use sakia_bench::result::{Latency, StreamSummary};
-
-    use super::*;
-
-    fn turn(mb_per_second: f64, p99_us: u64) -> RunResult {
-        let latency = Some(Latency { p99_us, ..Latency::default() });
-        let produce = StreamSummary { bytes_per_second: mb_per_second * 1e6, latency, ..StreamSummary::default() };
-        RunResult { produce: Some(produce), ..RunResult::default() }
-    }
-
-    #[test]
-    fn median_turn_is_chosen_by_the_figure_of_the_workload_and_reports_a_wide_spread() {
-        let turns = vec![turn(110.0, 9_000), turn(100.0, 2_000), turn(120.0, 1_000)];
-        assert_eq!(median_turn(THROUGHPUT, turns.clone()), turns[0]);
-        let median = median_turn(LATENCY, turns);
-        assert_eq!(p99_ms(&median), 2.0);
-        assert_eq!(median.warnings, ["The turns ranged from 1.0 to 9.0 ms at p99."]);
     }
 }

@@ -233,6 +233,7 @@ api_keys! {
     20027 MirrorAppend 0..=0 0
     20028 MirrorHeartbeat 0..=0 0
     20029 DescribeLag 0..=0 0
+    20030 DescribeControllers 0..=0 0
     20035 RaftAnnounce 0..=0 0
 }
 

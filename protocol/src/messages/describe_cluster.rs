@@ -3,7 +3,7 @@
 //! Returns the cluster ID, the controller and the brokers.
 
 use crate::api::{ApiKey, Request};
-use crate::codec::{Decode, Encode, Reader, WireError, Writer};
+use crate::codec::{Decode, Encode, Reader, Tagged, WireError, Writer};
 
 /// The DescribeCluster request.
 #[derive(Clone, PartialEq, Debug)]
@@ -71,6 +71,10 @@ pub struct DescribeClusterResponse {
     pub brokers: Vec<DescribeClusterBroker>,
     /// Present in all versions.
     pub cluster_authorized_operations: i32,
+    /// Sakia extension: the broker cannot reach an active controller, so its metadata may be stale.
+    ///
+    /// Present from version 2, tagged field 23072.
+    pub is_heartbeat_failing: bool,
 }
 
 impl Default for DescribeClusterResponse {
@@ -84,6 +88,7 @@ impl Default for DescribeClusterResponse {
             controller_id: -1,
             brokers: Vec::new(),
             cluster_authorized_operations: -2_147_483_648,
+            is_heartbeat_failing: false,
         }
     }
 }
@@ -91,7 +96,7 @@ impl Default for DescribeClusterResponse {
 impl Decode for DescribeClusterResponse {
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError> {
         r.set_form(ApiKey::DescribeCluster.form(version)?);
-        let out = Self {
+        let mut out = Self {
             throttle_time_ms: r.i32()?,
             error_code: r.i16()?,
             error_message: r.nullable_string()?,
@@ -100,8 +105,15 @@ impl Decode for DescribeClusterResponse {
             controller_id: r.i32()?,
             brokers: r.array(version)?,
             cluster_authorized_operations: r.i32()?,
+            is_heartbeat_failing: false,
         };
-        r.skip_tagged()?;
+        r.tagged(|tag, r| {
+            match tag {
+                23072 if version >= 2 => out.is_heartbeat_failing = r.bool()?,
+                _ => return Ok(Tagged::Unknown),
+            }
+            Ok(Tagged::Known)
+        })?;
         Ok(out)
     }
 }
@@ -119,7 +131,15 @@ impl Encode for DescribeClusterResponse {
         w.i32(self.controller_id);
         w.array(&self.brokers, version)?;
         w.i32(self.cluster_authorized_operations);
-        w.no_tagged();
+        w.tagged(|tags| {
+            if version >= 2 && self.is_heartbeat_failing {
+                tags.field(23072, |w| {
+                    w.bool(self.is_heartbeat_failing);
+                    Ok(())
+                })?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 }

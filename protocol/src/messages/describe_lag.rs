@@ -4,7 +4,7 @@
 //! in ApiVersions.
 
 use crate::api::{ApiKey, Request};
-use crate::codec::{Decode, Encode, Reader, WireError, Writer};
+use crate::codec::{Decode, Encode, Reader, Tagged, WireError, Writer};
 use crate::ids::Uuid;
 
 /// The DescribeLag request.
@@ -12,13 +12,23 @@ use crate::ids::Uuid;
 pub struct DescribeLagRequest {
     /// Present in all versions.
     pub offsets: Vec<LagOffset>,
+    /// Whether the response has `records_in_rate`.
+    ///
+    /// Present in all versions, tagged field 0.
+    pub include_rates: bool,
 }
 
 impl Decode for DescribeLagRequest {
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError> {
         r.set_form(ApiKey::DescribeLag.form(version)?);
-        let out = Self { offsets: r.array(version)? };
-        r.skip_tagged()?;
+        let mut out = Self { offsets: r.array(version)?, include_rates: false };
+        r.tagged(|tag, r| {
+            match tag {
+                0 => out.include_rates = r.bool()?,
+                _ => return Ok(Tagged::Unknown),
+            }
+            Ok(Tagged::Known)
+        })?;
         Ok(out)
     }
 }
@@ -27,7 +37,15 @@ impl Encode for DescribeLagRequest {
     fn encode(&self, w: &mut Writer, version: i16) -> Result<(), WireError> {
         w.set_form(ApiKey::DescribeLag.form(version)?);
         w.array(&self.offsets, version)?;
-        w.no_tagged();
+        w.tagged(|tags| {
+            if self.include_rates {
+                tags.field(0, |w| {
+                    w.bool(self.include_rates);
+                    Ok(())
+                })?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 }
@@ -106,11 +124,25 @@ pub struct OffsetLag {
     ///
     /// Present in all versions.
     pub lag_ms: i64,
+    /// Whether the record may be older than `lag_ms` says.
+    ///
+    /// Present in all versions, tagged field 0.
+    pub is_lag_ms_lower_bound: bool,
+    /// The records that producers append per second, or -1 if unknown.
+    ///
+    /// Present in all versions, tagged field 1.
+    pub records_in_rate: f64,
 }
 
 impl Default for OffsetLag {
     fn default() -> Self {
-        Self { high_watermark: -1, log_start_offset: -1, lag_ms: -1 }
+        Self {
+            high_watermark: -1,
+            log_start_offset: -1,
+            lag_ms: -1,
+            is_lag_ms_lower_bound: false,
+            records_in_rate: -1.0,
+        }
     }
 }
 
@@ -118,8 +150,21 @@ impl Decode for OffsetLag {
     const SIZE_MIN: usize = 25;
 
     fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
-        let out = Self { high_watermark: r.i64()?, log_start_offset: r.i64()?, lag_ms: r.i64()? };
-        r.skip_tagged()?;
+        let mut out = Self {
+            high_watermark: r.i64()?,
+            log_start_offset: r.i64()?,
+            lag_ms: r.i64()?,
+            is_lag_ms_lower_bound: false,
+            records_in_rate: -1.0,
+        };
+        r.tagged(|tag, r| {
+            match tag {
+                0 => out.is_lag_ms_lower_bound = r.bool()?,
+                1 => out.records_in_rate = r.f64()?,
+                _ => return Ok(Tagged::Unknown),
+            }
+            Ok(Tagged::Known)
+        })?;
         Ok(out)
     }
 }
@@ -129,7 +174,21 @@ impl Encode for OffsetLag {
         w.i64(self.high_watermark);
         w.i64(self.log_start_offset);
         w.i64(self.lag_ms);
-        w.no_tagged();
+        w.tagged(|tags| {
+            if self.is_lag_ms_lower_bound {
+                tags.field(0, |w| {
+                    w.bool(self.is_lag_ms_lower_bound);
+                    Ok(())
+                })?;
+            }
+            if self.records_in_rate != -1.0 {
+                tags.field(1, |w| {
+                    w.f64(self.records_in_rate);
+                    Ok(())
+                })?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 }

@@ -33,6 +33,7 @@ pub mod describe_acls;
 pub mod describe_client_quotas;
 pub mod describe_cluster;
 pub mod describe_configs;
+pub mod describe_controllers;
 pub mod describe_groups;
 pub mod describe_lag;
 pub mod describe_log_dirs;
@@ -185,6 +186,7 @@ macro_rules! for_each_api {
             MirrorAppend mirror_append 0..=0, 0, MirrorAppendRequest MirrorAppendResponse;
             MirrorHeartbeat mirror_heartbeat 0..=0, 0, MirrorHeartbeatRequest MirrorHeartbeatResponse;
             DescribeLag describe_lag 0..=0, 0, DescribeLagRequest DescribeLagResponse;
+            DescribeControllers describe_controllers 0..=0, 0, DescribeControllersRequest DescribeControllersResponse;
         }
     };
 }

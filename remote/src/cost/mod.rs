@@ -172,6 +172,8 @@ pub enum CostCategory {
     Control,
     /// Record bytes sent to followers in other zones, during fallback or for topics that do not use the remote WAL.
     Records,
+    /// Record bytes sent to new replicas in other zones.
+    NewReplicas,
     /// Produce requests and responses exchanged with clients in other zones.
     Produce,
     /// Fetch requests and responses exchanged with consumers in other zones.
@@ -181,18 +183,25 @@ pub enum CostCategory {
 impl CostCategory {
     pub fn all() -> impl Iterator<Item = Self> {
         let storage = [Self::WalStorage, Self::TieredStorage, Self::WalDeleted, Self::TieredDeleted];
-        let network = [Self::Control, Self::Records, Self::Produce, Self::Fetch];
+        let network = [Self::Control, Self::Records, Self::NewReplicas, Self::Produce, Self::Fetch];
         Purpose::ALL.into_iter().map(Self::Requests).chain(storage).chain(network)
     }
 
-    /// Returns whether this cost would not exist without the remote WAL.
+    /// Returns whether this cost would not exist without the remote WAL. New replicas have to be filled either way.
     pub const fn is_caused_by_wal(self) -> bool {
         match self {
-            Self::Requests(purpose) => !matches!(purpose, Purpose::Tier | Purpose::TierRead | Purpose::Backup),
+            Self::Requests(purpose) => {
+                !matches!(purpose, Purpose::Tier | Purpose::TierRead | Purpose::Backup | Purpose::Fill)
+            }
             Self::WalStorage | Self::WalDeleted => true,
             Self::TieredStorage | Self::TieredDeleted => false,
-            Self::Control | Self::Records | Self::Produce | Self::Fetch => false,
+            Self::Control | Self::Records | Self::NewReplicas | Self::Produce | Self::Fetch => false,
         }
+    }
+
+    /// Returns whether an event causes this cost, such as a start or a rebalance, so that it is no monthly rate.
+    pub const fn is_one_time(self) -> bool {
+        matches!(self, Self::Requests(Purpose::Probe | Purpose::Recovery | Purpose::Fill) | Self::NewReplicas)
     }
 
     /// Returns what is paid for.
@@ -206,6 +215,7 @@ impl CostCategory {
             Self::Requests(Purpose::Gc) => "Finding and deleting expired WAL objects",
             Self::Requests(Purpose::Warm) => "Keeping connections to the bucket open",
             Self::Requests(Purpose::Backup) => "Backing up metadata and committed offsets",
+            Self::Requests(Purpose::Fill) => "Filling new replicas through the bucket",
             Self::Requests(Purpose::Tier) => "Uploading and deleting tiered segments",
             Self::Requests(Purpose::TierRead) => "Reading from tiered storage",
             Self::WalStorage => "Storing WAL objects",
@@ -214,6 +224,7 @@ impl CostCategory {
             Self::TieredDeleted => "Keeping deleted tiered segments",
             Self::Control => "Cross-zone replica fetches, excluding records",
             Self::Records => "Records replicated directly across zones",
+            Self::NewReplicas => "Filling new replicas across zones",
             Self::Produce => "Producers writing across zones",
             Self::Fetch => "Consumers reading across zones",
         }
@@ -229,6 +240,7 @@ impl CostCategory {
             Self::TieredDeleted => "tiered_deleted",
             Self::Control => "control",
             Self::Records => "records",
+            Self::NewReplicas => "new_replicas",
             Self::Produce => "produce",
             Self::Fetch => "fetch",
         }
@@ -260,6 +272,11 @@ pub struct Usage {
     pub control_bytes: u64,
     /// Record bytes sent to followers in other zones.
     pub record_bytes: u64,
+    /// Record bytes sent to new replicas in other zones.
+    pub new_replica_bytes: u64,
+    /// The part of the followers' requests that has read fill objects, which shows only in an object's contents.
+    pub fill_gets: u64,
+    pub fill_received_bytes: u64,
     /// Bytes exchanged with producers in other zones.
     pub produce_bytes: u64,
     /// Bytes exchanged with consumers in other zones.
@@ -301,12 +318,24 @@ impl Prices {
         let of = |purpose| usage.requests.counts_for(purpose);
         let wal_purposes =
             Purpose::ALL.into_iter().filter(|purpose| !matches!(purpose, Purpose::Tier | Purpose::TierRead));
-        let requests = wal_purposes.map(|purpose| (CostCategory::Requests(purpose), self.requests(&of(purpose))));
+        let fill_downloads = self.downloads(usage.fill_gets, usage.fill_received_bytes);
+        let requests = wal_purposes.map(|purpose| {
+            let counts = of(purpose);
+            let dollars = match purpose {
+                Purpose::Follower => (self.requests(&counts) - fill_downloads).max(0.0),
+                Purpose::Fill => {
+                    self.requests(&counts) + fill_downloads + self.storage(counts.sent_bytes, usage.retention)
+                }
+                _ => self.requests(&counts),
+            };
+            (CostCategory::Requests(purpose), dollars)
+        });
         let others = [
             (CostCategory::WalStorage, self.wal_storage_cost(usage, of(Purpose::Wal).sent_bytes)),
             (CostCategory::WalDeleted, self.byte_seconds_cost(usage.deleted_byte_seconds)),
             (CostCategory::Control, self.cross_zone(usage.control_bytes)),
             (CostCategory::Records, self.cross_zone(usage.record_bytes)),
+            (CostCategory::NewReplicas, self.cross_zone(usage.new_replica_bytes)),
             (CostCategory::Produce, self.cross_zone(usage.produce_bytes)),
             (CostCategory::Fetch, self.cross_zone(usage.fetch_bytes)),
         ];
@@ -334,11 +363,13 @@ impl Prices {
 
     /// Returns the cost of the given requests and the bytes that they transferred, in dollars.
     pub fn requests(&self, counts: &StoreCounts) -> f64 {
-        let gets = (counts.attempts(Verb::Get) + counts.attempts(Verb::Head)) as f64;
         self.puts(counts.attempts(Verb::Put) + counts.attempts(Verb::List))
-            + gets / 1000.0 * self.gets_1000
             + counts.sent_bytes as f64 / GIB * self.written_gib
-            + counts.received_bytes as f64 / GIB * self.read_gib
+            + self.downloads(counts.attempts(Verb::Get) + counts.attempts(Verb::Head), counts.received_bytes)
+    }
+
+    fn downloads(&self, gets: u64, bytes: u64) -> f64 {
+        gets as f64 / 1000.0 * self.gets_1000 + bytes as f64 / GIB * self.read_gib
     }
 
     /// Returns the cost of `puts` PUT requests in dollars, excluding transfer charges.
@@ -418,10 +449,12 @@ mod tests {
             ("gc", 0),
             ("warm", 0),
             ("backup", 0),
+            ("fill", 0),
             ("wal_storage", 152_778),
             ("wal_deleted", 0),
             ("control", 19_531),
             ("records", 20_000_000),
+            ("new_replicas", 0),
             ("produce", 40_000_000),
             ("fetch", 60_000_000),
         ];

@@ -35,10 +35,12 @@ pub enum Purpose {
     TierRead,
     /// Writing backups to a WAL bucket, and deleting old ones.
     Backup,
+    /// Uploading fill objects for new replicas.
+    Fill,
 }
 
 impl Purpose {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Wal,
         Self::Follower,
         Self::Relay,
@@ -49,6 +51,7 @@ impl Purpose {
         Self::Tier,
         Self::TierRead,
         Self::Backup,
+        Self::Fill,
     ];
 
     /// Returns the metric label value.
@@ -64,6 +67,7 @@ impl Purpose {
             Self::Tier => "tier",
             Self::TierRead => "tier_read",
             Self::Backup => "backup",
+            Self::Fill => "fill",
         }
     }
 }

@@ -42,7 +42,7 @@ impl Permissions {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct ClusterMetadata {
     pub cluster_id: String,
     /// All registered brokers, including the fenced ones.
@@ -52,14 +52,18 @@ pub struct ClusterMetadata {
     pub permissions: Permissions,
     /// Whether the controller has failed to list the reassignments in progress.
     pub lacks_reassignments: bool,
+    /// Whether none of the responding brokers reaches an active controller. Leaders and ISRs then do not change.
+    pub lacks_controller: bool,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct BrokerMetadata {
     pub host: String,
     pub port: u16,
     pub rack: Option<String>,
     pub is_fenced: bool,
+    /// Whether the broker does not respond although it is not fenced.
+    pub is_unresponsive: bool,
     /// The effective values of a few keys.
     pub configs: Configs,
 }
@@ -83,6 +87,8 @@ pub struct PartitionMetadata {
     pub isr: Vec<BrokerId>,
     pub adding: Vec<BrokerId>,
     pub removing: Vec<BrokerId>,
+    /// Whether the ISR has a broker that does not respond.
+    pub has_unresponsive_replica: bool,
 }
 
 impl ClusterMetadata {
@@ -111,7 +117,7 @@ impl ClusterMetadata {
                 port: broker.port.try_into().ok()?,
                 rack: broker.rack,
                 is_fenced: broker.is_fenced,
-                configs: Configs::new(),
+                ..BrokerMetadata::default()
             };
             Some((BrokerId::from_wire(broker.broker_id)?, described))
         });
@@ -132,7 +138,22 @@ impl ClusterMetadata {
             brokers: brokers.collect(),
             topics: topics.collect(),
             permissions: Permissions(cluster.cluster_authorized_operations),
-            lacks_reassignments: false,
+            ..Self::default()
+        }
+    }
+
+    /// Adds the brokers' own responses to [`Self::cluster_request`], which needs no permission. The metadata alone
+    /// shows no failure that happens while no controller is active.
+    pub fn add_probes(&mut self, responses: &BTreeMap<BrokerId, DescribeClusterResponse>) {
+        self.lacks_controller = !responses.is_empty() && responses.values().all(|it| it.is_heartbeat_failing);
+        for (id, broker) in &mut self.brokers {
+            broker.is_unresponsive = !broker.is_fenced && !responses.contains_key(id);
+        }
+        if self.brokers.values().any(|broker| broker.is_unresponsive) {
+            let is_unresponsive = |id| self.brokers.get(&id).is_some_and(|broker| broker.is_unresponsive);
+            for partition in self.topics.values_mut().flat_map(|topic| &mut Arc::make_mut(topic).partitions) {
+                partition.has_unresponsive_replica = partition.isr.iter().copied().any(is_unresponsive);
+            }
         }
     }
 

@@ -67,6 +67,22 @@ pub fn timestamp_ms(text: &str, now_ms: i64) -> Option<i64> {
     Some((to_ms(time.duration_since(UNIX_EPOCH).ok()?) - offset_minutes * 60_000).max(0))
 }
 
+/// Parses a number since the Unix epoch into milliseconds. Its size shows whether it is in seconds, microseconds or
+/// nanoseconds instead: in milliseconds, it would be in early 1970 or thousands of years from now.
+pub fn epoch_ms(text: &str) -> Option<i64> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    if !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let number: i64 = whole.parse().ok()?;
+    match number.checked_ilog10().map_or(1, |exponent| exponent + 1) {
+        9 | 10 => Some(number * 1_000 + format!("{fraction:0<3.3}").parse::<i64>().ok()?),
+        16 => Some(number / 1_000),
+        19 => Some(number / 1_000_000),
+        _ => fraction.is_empty().then_some(number),
+    }
+}
+
 /// Splits a time that ends like `+05:30` into the local time and the offset in minutes.
 fn split_utc_offset(text: &str) -> Option<(&str, i64)> {
     let (local, offset) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
@@ -90,6 +106,15 @@ mod tests {
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(duration("0"), Ok(Duration::ZERO));
         assert!(["30", "-1s", "500000000000y", "2y"].iter().all(|text| duration(text).is_err()));
+    }
+
+    #[test]
+    fn unit_of_a_time_since_the_epoch_follows_from_its_size() {
+        for text in ["1800000000.25", "1800000000.250999", "1800000000250", "1800000000250000", "1800000000250000000"] {
+            assert_eq!(epoch_ms(text), Some(1_800_000_000_250), "{text}");
+        }
+        assert_eq!(["1800000000", "1234", "0"].map(epoch_ms), [1_800_000_000_000, 1234, 0].map(Some));
+        assert_eq!(["", "-1", "+1", "1.5", "1.2.3", "15m"].map(epoch_ms), [None; 6]);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub struct TopicTotals {
     pub tiered_bytes: Total,
     /// The number of offsets, which includes transaction markers and records that compaction has removed.
     pub records: Total,
-    /// The bytes from producers per second. This rate and the next two cover the brokers that have responded, if any.
+    /// The bytes from producers per second. This rate and the next two are unknown unless all leaders have responded.
     pub bytes_in_rate: Option<f64>,
     /// The bytes to consumers per second.
     pub bytes_out_rate: Option<f64>,
@@ -118,7 +118,10 @@ impl Replicas {
         let leaders: BTreeSet<Option<BrokerId>> = topic.partitions.iter().map(|partition| partition.leader).collect();
         let led = || leaders.iter().map(|leader| self.topic(topic, (*leader)?));
         let hosted: Vec<_> = hosts(topic).into_iter().map(|broker| self.topic(topic, broker)).collect();
-        let rate = |of: fn(&TopicReplicas) -> f64| hosted.iter().flatten().map(|part| of(part)).reduce(|a, b| a + b);
+        let has_rates = leaders.iter().flatten().all(|leader| self.topic(topic, *leader).is_some());
+        let rate = |of: fn(&TopicReplicas) -> f64| {
+            hosted.iter().flatten().map(|part| of(part)).reduce(|a, b| a + b).filter(|_| has_rates)
+        };
         TopicTotals {
             bytes_in_rate: rate(|part| part.bytes_in_rate),
             bytes_out_rate: rate(|part| part.bytes_out_rate),

@@ -108,11 +108,18 @@ impl Topology {
 
 impl Broker {
     fn new(id: BrokerId, broker: &BrokerMetadata) -> Self {
+        let status = if broker.is_fenced {
+            BrokerStatus::Fenced
+        } else if broker.is_unresponsive {
+            BrokerStatus::Unresponsive
+        } else {
+            BrokerStatus::Active
+        };
         Self {
             id: id.get(),
             zone: broker.rack.clone(),
             address: address(&broker.host, broker.port),
-            status: if broker.is_fenced { BrokerStatus::Fenced } else { BrokerStatus::Active },
+            status,
             is_read_replica: broker.is_read_replica(),
             is_in_maintenance: broker.is_in_maintenance(),
             impairments: None,

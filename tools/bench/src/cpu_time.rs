@@ -1,10 +1,11 @@
 //! Reads the CPU time of threads, processes and the host from `/proc`.
 
-use std::fmt::Display;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use procfs::process::{Process, Schedstat};
+use procfs::{CpuTime, CurrentSI, FromRead, KernelStats};
 use sakia_config::CpuList;
 
 /// The times of a thread since it started. The scheduler counts them in nanoseconds, and all others in ticks.
@@ -20,9 +21,11 @@ impl ThreadTimes {
     /// `task` is the thread's directory in `/proc`. Returns `None` if the thread has exited, or if the kernel keeps no
     /// statistics.
     pub fn read(task: &Path) -> Option<Self> {
-        let text = fs::read_to_string(task.join("schedstat")).ok()?;
-        let mut fields = text.split(' ').map(|field| field.parse().ok().map(Duration::from_nanos));
-        Some(Self { running: fields.next()??, waiting: fields.next()?? })
+        let stat = Schedstat::from_file(task.join("schedstat")).ok()?;
+        Some(Self {
+            running: Duration::from_nanos(stat.sum_exec_runtime),
+            waiting: Duration::from_nanos(stat.run_delay),
+        })
     }
 }
 
@@ -36,16 +39,11 @@ pub struct ProcessTimes {
 }
 
 impl ProcessTimes {
-    /// `process` is an ID or `self`. Returns `None` if there is no such process.
-    pub fn read(process: impl Display) -> Option<Self> {
-        Self::parse(&fs::read_to_string(format!("/proc/{process}/stat")).ok()?)
-    }
-
-    /// The name of a process can contain any character, so the fields are counted from its closing parenthesis.
-    fn parse(stat: &str) -> Option<Self> {
-        let (_, fields) = stat.rsplit_once(')')?;
-        let [user, system, children_user, children_system] = parse_ticks(fields.split_whitespace().skip(11))?;
-        Some(Self { own: user + system, children: children_user + children_system })
+    /// Returns `None` if there is no such process.
+    pub fn read(id: u32) -> Option<Self> {
+        let stat = Process::new(id.try_into().ok()?).ok()?.stat().ok()?;
+        let children = (stat.cutime + stat.cstime).try_into().ok()?;
+        Some(Self { own: from_ticks(stat.utime + stat.stime), children: from_ticks(children) })
     }
 }
 
@@ -63,20 +61,23 @@ pub struct HostTimes {
 impl HostTimes {
     /// Returns the times of all CPUs, or zeros if they cannot be read.
     pub fn read() -> Self {
-        fs::read_to_string("/proc/stat").ok().and_then(|stat| Self::parse(&stat, "cpu ")).unwrap_or_default()
+        KernelStats::current().map(|stats| Self::of(&stats.total)).unwrap_or_default()
     }
 
     /// Returns the idle time of `cpus`, or `None` if it cannot be read.
     pub fn read_idle(cpus: &CpuList) -> Option<Duration> {
-        let stat = fs::read_to_string("/proc/stat").ok()?;
-        cpus.iter().map(|cpu| Some(Self::parse(&stat, &format!("cpu{cpu} "))?.idle)).sum()
+        // The statistics have an entry for each online CPU, without its ID.
+        let online: CpuList = fs::read_to_string("/sys/devices/system/cpu/online").ok()?.parse().ok()?;
+        let times = KernelStats::current().ok()?.cpu_time;
+        let idle = |cpu| Some(Self::of(times.get(online.iter().position(|id| id == cpu)?)?).idle);
+        cpus.iter().map(idle).sum()
     }
 
-    fn parse(stat: &str, prefix: &str) -> Option<Self> {
-        let fields = stat.lines().find_map(|line| line.strip_prefix(prefix))?;
-        // The times of guests follow, and are part of these.
-        let [user, nice, system, idle, iowait, irq, softirq, stolen] = parse_ticks(fields.split_whitespace())?;
-        Some(Self { busy: user + nice + system + irq + softirq, idle: idle + iowait, stolen })
+    fn of(time: &CpuTime) -> Self {
+        let [iowait, irq, softirq, steal] = [time.iowait, time.irq, time.softirq, time.steal].map(|it| it.unwrap_or(0));
+        // The times of guests are part of these.
+        let busy = from_ticks(time.user + time.nice + time.system + irq + softirq);
+        Self { busy, idle: from_ticks(time.idle + iowait), stolen: from_ticks(steal) }
     }
 
     /// Returns the fraction of the time since `earlier` in which the CPUs were busy or stolen.
@@ -96,36 +97,25 @@ impl HostTimes {
     }
 }
 
-/// Parses the first `N` fields, whose unit is `USER_HZ`.
-fn parse_ticks<'a, const N: usize>(fields: impl Iterator<Item = &'a str>) -> Option<[Duration; N]> {
-    const MILLIS_PER_TICK: u64 = 10;
-    let parse = |field: &str| Some(Duration::from_millis(field.parse::<u64>().ok()?.saturating_mul(MILLIS_PER_TICK)));
-    fields.take(N).map(parse).collect::<Option<Vec<_>>>()?.try_into().ok()
+fn from_ticks(ticks: u64) -> Duration {
+    Duration::from_millis(ticks.saturating_mul(1000) / procfs::ticks_per_second())
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromBufReadSI;
+
     use super::*;
 
     #[test]
-    fn process_with_parentheses_in_its_name_is_parsed() {
-        let times = ProcessTimes::parse("77 (a) b (c)) S 1 77 77 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 9").unwrap();
-        assert_eq!((times.own.as_millis(), times.children.as_millis()), (2000, 150));
-        assert_eq!(ProcessTimes::parse("77 (a) S 1"), None);
-    }
-
-    #[test]
     fn stolen_time_is_busy_and_waiting_for_io_is_idle() {
-        let earlier = HostTimes::parse("cpu  100 0 100 100 100 0 0 0 0 0\n", "cpu ").unwrap();
-        let later = HostTimes::parse("cpu  130 5 110 110 115 5 5 20 30 0\n", "cpu ").unwrap();
+        let times = |ticks: &str| {
+            let text = format!("cpu  {ticks}\nctxt 0\nbtime 0\nprocesses 0\n");
+            HostTimes::of(&KernelStats::from_buf_read(text.as_bytes(), procfs::current_system_info()).unwrap().total)
+        };
+        let earlier = times("100 0 100 100 100 0 0 0 0 0");
+        let later = times("130 5 110 110 115 5 5 20 30 0");
         assert_eq!((later.utilization_since(earlier), later.steal_since(earlier)), (0.75, 0.2));
         assert_eq!(HostTimes::default().utilization_since(earlier), 0.0);
-    }
-
-    #[test]
-    fn line_of_a_cpu_is_not_confused_with_another() {
-        let stat = "cpu  9 9 9 9 9 9 9 9\ncpu10 1 1 1 5000 0 1 1 1\ncpu1 1 1 1 300 4 1 1 1\n";
-        assert_eq!(HostTimes::parse(stat, "cpu1 ").unwrap().idle.as_millis(), 3040);
-        assert_eq!(HostTimes::parse(stat, "cpu2 "), None);
     }
 }

@@ -29,4 +29,12 @@ impl BenchError {
     pub fn with_context(context: impl Display, error: impl Display) -> Self {
         Self::Failed(format!("{context}: {error}"))
     }
+
+    /// Names the cluster that the error is about, and keeps the kind of error.
+    pub(crate) fn with_prefix(self, cluster: &str) -> Self {
+        match self {
+            Self::Invalid(message) => Self::Invalid(format!("{cluster}: {message}")),
+            error => Self::with_context(cluster, error),
+        }
+    }
 }

@@ -3,8 +3,13 @@
 //! Latencies are in microseconds. Byte counts are those of record keys and values before compression.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
+use sakia_admin::format::{self, quantity};
 use serde::{Deserialize, Serialize};
+
+use crate::repeats::distinct;
+use crate::units::to_f64;
 
 pub const FORMAT_VERSION: u32 = 1;
 
@@ -48,6 +53,29 @@ pub struct RunResult {
     pub warnings: Vec<String>,
 }
 
+impl RunResult {
+    /// Returns whether the user has chosen the rate of the producers, so that only the latency and the CPU time differ.
+    pub(crate) fn has_fixed_rate(&self) -> bool {
+        self.rate_steps.is_empty() && self.settings.get("rate").is_some_and(|rate| rate != "max")
+    }
+
+    /// Returns the reasons to distrust the result, including an early end.
+    pub(crate) fn caveats(&self) -> impl Iterator<Item = String> {
+        self.warnings.iter().cloned().chain(self.early_end_caveat())
+    }
+
+    fn early_end_caveat(&self) -> Option<String> {
+        let planned = self.settings.get("duration").map(|time| format!(" of {time}")).unwrap_or_default();
+        match self.early_end {
+            Some(EarlyEnd::Interrupted) => Some("The run was interrupted before its planned end.".to_owned()),
+            Some(EarlyEnd::ByteLimit) if self.rate_steps.is_empty() => Some(format!(
+                "--max-bytes ended the run before its duration{planned}, so caches and buffers count for more in it."
+            )),
+            _ => None,
+        }
+    }
+}
+
 /// The reason why a run ended before its time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -67,6 +95,21 @@ pub struct ClusterInfo {
     pub version: Option<String>,
     pub cluster_id: Option<String>,
     pub brokers: usize,
+    /// The machine of each broker for which it is known.
+    #[serde(default)]
+    pub machines: Vec<MachineInfo>,
+}
+
+impl ClusterInfo {
+    /// Describes the machines of the brokers, and names identical ones once.
+    pub(crate) fn hardware(&self) -> String {
+        let count = |machine: &MachineInfo| self.machines.iter().filter(|other| *other == machine).count();
+        let mut parts: Vec<(usize, String)> =
+            distinct(&self.machines).into_iter().map(|machine| (count(machine), machine.to_string())).collect();
+        let unknown = self.brokers.saturating_sub(self.machines.len());
+        parts.extend((unknown > 0).then(|| (unknown, "unknown hardware".to_owned())));
+        Vec::from_iter(parts.iter().map(|(count, text)| format!("{} on {text}", quantity(count, "broker")))).join("; ")
+    }
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -75,6 +118,13 @@ pub struct MachineInfo {
     pub cpus: usize,
     pub memory_bytes: u64,
     pub kernel: String,
+}
+
+impl fmt::Display for MachineInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let memory_gib = format::number(to_f64(self.memory_bytes) / f64::from(1 << 30));
+        write!(f, "{} ({}), {memory_gib} GiB", quantity(self.cpus, "CPU"), self.cpu_model)
+    }
 }
 
 /// The records that were acknowledged, or consumed, during the measurement.

@@ -2,7 +2,7 @@
 
 mod bundle;
 mod elect;
-mod features;
+pub(crate) mod features;
 pub(crate) mod health;
 pub(crate) mod placement;
 pub(crate) mod quorum;

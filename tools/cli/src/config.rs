@@ -1,9 +1,11 @@
 //! `sakia config`: checks a node's configuration, and describes and alters the configs of topics, groups and
 //! brokers, cluster defaults and log levels.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
 use sakia_client::{BrokerAddress, Client, ClientError, check};
-use sakia_config::{ConfigProblem, ConfigSource, ResourceType, Severity};
+use sakia_config::{ConfigProblem, ConfigSource, ResourceType, Severity, why_ignored};
 use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::messages::describe_configs::{
@@ -12,10 +14,10 @@ use sakia_protocol::messages::describe_configs::{
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::error::CliError;
-use crate::output::{print, row, table};
+use crate::output::{print, printable, row, table};
 use crate::prompt::ConfirmArgs;
 use crate::properties::{Finding, ServerConfigArgs, key_value};
 use crate::{ConnectionArgs, OutputArgs, retention};
@@ -157,6 +159,20 @@ impl Resource {
         }
     }
 
+    /// Returns the keys among `configs` that Sakia stores without any effect, each with the reason.
+    ///
+    /// Other brokers may implement those keys, so the result is empty unless the cluster has Sakia's feature level.
+    pub(crate) fn ignored_keys<'a>(
+        &self,
+        client: &mut Client,
+        configs: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
+    ) -> Result<BTreeMap<&'a str, &'static str>, CliError> {
+        let resource_type = ResourceType::from_wire(self.to_wire().0);
+        let reason = |(name, value): (&'a str, Option<&str>)| Some((name, why_ignored(resource_type?, name, value?)?));
+        let ignored: BTreeMap<&str, &str> = configs.into_iter().filter_map(reason).collect();
+        Ok(if ignored.is_empty() || crate::cluster::features::is_sakia(client)? { ignored } else { BTreeMap::new() })
+    }
+
     /// Returns the source of the values that are set on this resource.
     pub(crate) fn own_source(&self) -> ConfigSource {
         match self {
@@ -240,7 +256,7 @@ pub(crate) fn run(command: ConfigCommand) -> Result<(), CliError> {
                 return Err(CliError::invalid("nothing to change: specify KEY=VALUE or --delete KEY"));
             }
             retention::confirm(&resource, &configs, confirm, &connection)?;
-            alter(&resource, configs, &connection)
+            alter(&resource, &configs, &connection)
         }
     }
 }
@@ -285,32 +301,61 @@ pub(crate) fn parse_changes(set: &[String], deleted: &[String]) -> Result<Vec<Al
 
 fn describe(resource: &Resource, all: bool, connection: &ConnectionArgs) -> Result<(), CliError> {
     let source = |id: i8| SOURCES.iter().find(|(source, _)| source.to_wire() == id).map_or("unknown", |(_, name)| name);
-    let mut configs = resource.describe(&mut resource.connect(connection)?, None)?;
+    let mut client = resource.connect(connection)?;
+    let mut configs = resource.describe(&mut client, None)?;
     if matches!(resource, Resource::Broker(_)) && !all {
         let dynamic = [ConfigSource::DynamicBroker, ConfigSource::DynamicDefault].map(ConfigSource::to_wire);
         configs.retain(|config| dynamic.contains(&config.config_source));
     }
+    let set = configs.iter().filter(|config| config.config_source != ConfigSource::Default.to_wire());
+    let ignored =
+        resource.ignored_keys(&mut client, set.map(|it| (it.name.as_str(), it.value.as_deref().or(Some("")))))?;
     let values = configs.iter().map(|config| {
         let own = config.config_source == resource.own_source().to_wire();
-        json!({ "name": config.name, "value": config.value, "own": own, "source": source(config.config_source) })
+        json!({
+            "name": config.name,
+            "value": config.value,
+            "own": own,
+            "source": source(config.config_source),
+            "no_effect": ignored.contains_key(config.name.as_str()),
+        })
     });
     print(connection.output.format(), &json!(values.collect::<Vec<_>>()), || {
         let rows = configs.iter().map(|config| {
             let value = config.value.as_deref().unwrap_or(if config.is_sensitive { "(hidden)" } else { "" });
-            row([&config.name, &value, &source(config.config_source)])
+            let note = if ignored.contains_key(config.name.as_str()) { " (no effect)" } else { "" };
+            row([&config.name, &value, &format!("{}{note}", source(config.config_source))])
         });
         table(&["config", "value", "source"], rows)
     })
 }
 
-fn alter(resource: &Resource, configs: Vec<AlterableConfig>, connection: &ConnectionArgs) -> Result<(), CliError> {
-    let changed: Vec<String> = configs.iter().map(|config| config.name.clone()).collect();
-    resource.alter(&mut resource.connect(connection)?, configs, false)?;
-    let output = match resource {
+fn alter(resource: &Resource, configs: &[AlterableConfig], connection: &ConnectionArgs) -> Result<(), CliError> {
+    let mut client = resource.connect(connection)?;
+    let ignored =
+        resource.ignored_keys(&mut client, configs.iter().map(|it| (it.name.as_str(), it.value.as_deref())))?;
+    resource.alter(&mut client, configs.to_vec(), false)?;
+    let changed: Vec<&str> = configs.iter().map(|it| it.name.as_str()).filter(|it| !ignored.contains_key(it)).collect();
+    let mut output = match resource {
         Resource::Topic(topic) => json!({ "topic": topic, "changed": changed }),
         Resource::Group(group) => json!({ "group": group, "changed": changed }),
         Resource::Broker(id) | Resource::Loggers(id) => json!({ "node": id, "changed": changed }),
         Resource::Cluster => json!({ "changed": changed }),
     };
-    print(connection.output.format(), &output, || format!("changed {} of {}\n", changed.join(", "), resource.label()))
+    output["no_effect"] = ignored_json(&ignored);
+    print(connection.output.format(), &output, || {
+        let changed =
+            (!changed.is_empty()).then(|| format!("changed {} of {}\n", changed.join(", "), resource.label()));
+        changed.unwrap_or_default() + &ignored_text(&ignored)
+    })
+}
+
+pub(crate) fn ignored_json(ignored: &BTreeMap<&str, &str>) -> Value {
+    ignored.iter().map(|(name, reason)| json!({ "name": name, "reason": reason })).collect()
+}
+
+pub(crate) fn ignored_text(ignored: &BTreeMap<&str, &str>) -> String {
+    let line =
+        |(name, reason): (&&str, &&str)| format!("{} was stored, but has no effect. {reason}\n", printable(name));
+    ignored.iter().map(line).collect()
 }

@@ -1,6 +1,6 @@
 //! `sakia cost`: estimates and explains object store and network costs.
 //!
-//! `model` predicts the monthly cost of a broker. `explain` compares the cost of running brokers with that of Apache
+//! `model` predicts the monthly cost of a broker, and `sizing` their number. `explain` compares the cost of running brokers with that of Apache
 //! Kafka. `estimate` observes a running Apache Kafka, and predicts what its load would cost on Sakia. `clients`
 //! attributes cross-zone traffic and tiered storage reads to clients.
 
@@ -8,7 +8,9 @@ mod clients;
 mod estimate;
 mod explain;
 mod model;
+mod owners;
 mod readings;
+mod sizing;
 
 use clap::Subcommand;
 pub(crate) use explain::bill_json;
@@ -43,7 +45,7 @@ Examples:
   # Consumers already read in their own zone. Price S3 Standard, and write a page to pass on.
   sakia cost estimate -b kafka-1:9092 --rack-aware-consumers --store s3 --html estimate.html")]
     Estimate(Box<estimate::EstimateArgs>),
-    /// Predict a broker's monthly cost with Apache Kafka and with the remote WAL
+    /// Predict a broker's monthly cost with Apache Kafka and with the remote WAL, and size a cluster
     #[command(after_help = "\
 Examples:
   # A broker that leads 100 MiB/s with three replicas in three zones, on S3 Standard.
@@ -51,7 +53,9 @@ Examples:
   # Three consumer groups, and clients that stay in their zone.
   sakia cost model --followers 2 --consumer-groups 3 --rack-aware-producers --rack-aware-consumers
   # The same broker as in a config file, but with a limit on PUT requests.
-  sakia cost model --config server.properties --override remote.wal.put.rate.max=20")]
+  sakia cost model --config server.properties --override remote.wal.put.rate.max=20
+  # The cluster for 500 MB/s in batches of 64 kB, after `sakia bench sweep --calibrate host.json`.
+  sakia cost model --host host.json --cluster-rate 500MB/s --request-bytes 64000 --followers 2 --tls")]
     Model(Box<model::ModelArgs>),
 }
 

@@ -2,8 +2,9 @@
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
+use procfs::process::MountInfo;
+use procfs::{FromBufRead, ProcessCGroups};
 use sakia_config::{CpuList, CpuTopology, HostResources};
 
 /// The target of `/proc/self/ns/pid` outside containers. Linux gives its initial namespaces fixed inode numbers.
@@ -31,7 +32,7 @@ pub fn read_file(path: &Path) -> Option<String> {
 /// Returns the online CPUs and the affinity mask of the process. If either is unknown, it is assumed to be the other.
 pub fn cpus(read: &dyn Fn(&Path) -> Option<String>) -> (CpuTopology, CpuList) {
     let status = read(Path::new("/proc/self/status")).unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")?.parse::<CpuList>().ok());
+    let mask = field(&status, "Cpus_allowed_list:", 0).and_then(|list| list.parse::<CpuList>().ok());
     let topology = CpuTopology::from_sysfs(read)
         .unwrap_or_else(|| CpuTopology::flat(&mask.clone().unwrap_or_else(|| (0..detect().cpus).collect())));
     let allowed = mask.unwrap_or_else(|| topology.online());
@@ -42,38 +43,34 @@ pub fn cpus(read: &dyn Fn(&Path) -> Option<String>) -> (CpuTopology, CpuList) {
 pub(crate) fn memory_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let [meminfo, cgroups, mounts] = ["/proc/meminfo", "/proc/self/cgroup", "/proc/self/mountinfo"]
         .map(|path| read(Path::new(path)).unwrap_or_default());
-    let files = mounts.lines().filter_map(|mount| limit_files(mount, &cgroups)).flatten();
+    let cgroups = ProcessCGroups::from_buf_read(cgroups.as_bytes()).unwrap_or(ProcessCGroups(Vec::new()));
+    let files = sakia_io::host::mounts(&mounts).filter_map(|mount| limit_files(&mount, &cgroups)).flatten();
     // A cgroup without a limit has `max` in its file (v2) or a number far above the physical memory (v1).
     let limits = files.filter_map(|file| read(&file)?.trim().parse().ok());
-    let physical = labeled_number::<usize>(&meminfo, "MemTotal:").and_then(|kib| kib.checked_mul(1024));
+    let physical = field(&meminfo, "MemTotal:", 0).and_then(|kib| kib.parse::<usize>().ok()?.checked_mul(1024));
     limits.chain(physical).min()
 }
 
-/// Returns the first number after `label` in a file of `/proc` that has one line per value.
-pub fn labeled_number<T: FromStr>(text: &str, label: &str) -> Option<T> {
-    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
-    line.split_whitespace().next()?.parse().ok()
+/// Returns the word at `index` after `label`. Unlike procfs, this accepts a file that lacks other lines, as in a sandbox
+/// that emulates `/proc`, where a broker must still find out how large it may be.
+pub(crate) fn field<'a>(text: &'a str, label: &str, index: usize) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().nth(index)
 }
 
 /// Returns the files with the memory limits of the process's cgroup and its ancestors, if `mount` is a cgroup
-/// hierarchy that has them. The formats are described in `proc_pid_mountinfo(5)` and `cgroups(7)`.
-fn limit_files(mount: &str, cgroups: &str) -> Option<Vec<PathBuf>> {
-    let (location, file_system) = mount.split_once(" - ")?;
-    let has = |list: &str, controller: &str| list.split(',').any(|name| name == controller);
-    let (controller, names): (_, &[&str]) = match file_system.split(' ').collect::<Vec<_>>()[..] {
-        ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
-        ["cgroup", _, options] if has(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
+/// hierarchy that has them.
+fn limit_files(mount: &MountInfo, cgroups: &ProcessCGroups) -> Option<Vec<PathBuf>> {
+    let mut cgroups = cgroups.0.iter();
+    let (cgroup, names): (_, &[&str]) = match mount.fs_type.as_str() {
+        "cgroup2" => (cgroups.find(|cgroup| cgroup.hierarchy == 0)?, &["memory.max", "memory.high"]),
+        "cgroup" if mount.super_options.contains_key("memory") => {
+            (cgroups.find(|cgroup| cgroup.controllers.iter().any(|it| it == "memory"))?, &["memory.limit_in_bytes"])
+        }
         _ => return None,
     };
-    let cgroup = cgroups.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        has(controllers, controller).then_some(Path::new(path))
-    })?;
     // In a container, the root of the mount is the container's cgroup and not the root of the hierarchy.
-    let mut fields = location.split(' ').skip(3);
-    let root = fields.next()?;
-    let mount_point = Path::new(fields.next()?);
-    let dirs = cgroup.strip_prefix(root).ok()?.ancestors().map(|dir| mount_point.join(dir));
+    let below_root = Path::new(&cgroup.pathname).strip_prefix(&mount.root).ok()?;
+    let dirs = below_root.ancestors().map(|dir| mount.mount_point.join(dir));
     Some(dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name))).collect())
 }
 

@@ -13,7 +13,7 @@ use crate::error::CliError;
 
 /// The help of an option that takes a [`Position`].
 pub(crate) const SYNTAX: &str = "start, end, an offset, -N (N offsets before the end), a duration ago (15m, 7d), or a \
-                                 time (2026-01-31, 2026-01-31T08:00:00Z, @MILLISECONDS)";
+                                 time (2026-01-31, 2026-01-31T08:00:00Z, @SECONDS, @MILLISECONDS)";
 
 /// The option that restricts a command to some partitions of its topics.
 #[derive(Args)]
@@ -80,7 +80,7 @@ impl Position {
             ("end" | "latest", _) => Some(Self::End),
             (_, Some(count)) if text.starts_with('-') => Some(Self::BeforeEnd(count)),
             (_, Some(offset)) => Some(Self::Offset(offset)),
-            _ if text.starts_with('@') => number(&text[1..]).map(Self::Timestamp),
+            _ if text.starts_with('@') => parse::epoch_ms(&text[1..]).map(Self::Timestamp),
             // Only an age may have a minus sign. A date is recognized by its hyphens.
             _ if unsigned.contains('-') => parse::timestamp_ms(text, now_ms).map(Self::Timestamp),
             _ => parse::timestamp_ms(unsigned, now_ms).map(Self::Timestamp),

@@ -16,6 +16,10 @@ use sakia_security::sasl::scram::SaltedPasswordCache;
 use crate::tls::{self, Transport};
 use crate::{BrokerAddress, ClientError, Connector, renewal_time};
 
+/// Sakia's own APIs that the tools also try on other brokers.
+const DESCRIBING_EXTENSIONS: [ApiKey; 4] =
+    [ApiKey::DescribeMetrics, ApiKey::DescribeReplicas, ApiKey::DescribeLag, ApiKey::DescribeControllers];
+
 /// How long to wait for a response before printing a progress message.
 const SLOW_RESPONSE: Duration = Duration::from_secs(2);
 
@@ -205,7 +209,7 @@ impl Client {
         if let Some(reason) = security_failure {
             return ClientError::security(&self.address, reason);
         }
-        if tls::is_closed(&error) && matches!(api, ApiKey::DescribeMetrics | ApiKey::DescribeReplicas) {
+        if tls::is_closed(&error) && DESCRIBING_EXTENSIONS.contains(&api) {
             // ApiVersions does not list Sakia's own APIs, and a broker that lacks one closes the connection.
             return self.unsupported(api);
         }

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
+use sakia_protocol::client::{CONSUMER, SHARE, STREAMS};
 use sakia_protocol::messages::consumer_group_describe::ConsumerGroupDescribeRequest;
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 use sakia_protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
@@ -31,6 +32,9 @@ use crate::{
 /// The first versions that take several groups (KIP-699, KIP-709).
 const FIND_COORDINATOR_BATCH_VERSION: i16 = 4;
 const OFFSET_FETCH_BATCH_VERSION: i16 = 8;
+
+/// The number of groups in one request for their members.
+const GROUPS_PER_DESCRIPTION: usize = 100;
 
 /// Fewer groups do not justify another connection.
 const GROUPS_PER_CONNECTION_MIN: usize = 16;
@@ -345,6 +349,38 @@ impl Client {
         return_if_found!(ShareGroupDescribeRequest { group_ids });
         return_if_found!(StreamsGroupDescribeRequest { group_ids });
         Ok(None)
+    }
+
+    /// Describes listed groups, many in each request. A group that cannot be described has an error in its description.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub fn describe_groups<'a>(
+        &mut self,
+        groups: impl IntoIterator<Item = &'a ListedGroup>,
+    ) -> Result<Vec<GroupDescription>, ClientError> {
+        let mut by_type: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for group in groups {
+            by_type.entry(group.group_type.to_ascii_lowercase()).or_default().push(group.group_id.clone());
+        }
+        let mut described = Vec::new();
+        for (group_type, ids) in by_type {
+            for ids in ids.chunks(GROUPS_PER_DESCRIPTION) {
+                macro_rules! describe {
+                    ($request:ident { $field:ident }) => {{
+                        let response = self.call(&$request { $field: ids.to_vec(), ..Default::default() })?;
+                        described.extend(response.groups.into_iter().map(GroupDescription::from));
+                    }};
+                }
+                match group_type.as_str() {
+                    CONSUMER => describe!(ConsumerGroupDescribeRequest { group_ids }),
+                    SHARE => describe!(ShareGroupDescribeRequest { group_ids }),
+                    STREAMS => describe!(StreamsGroupDescribeRequest { group_ids }),
+                    _ => describe!(DescribeGroupsRequest { groups }),
+                }
+            }
+        }
+        Ok(described)
     }
 }
 

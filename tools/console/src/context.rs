@@ -70,8 +70,6 @@ pub(crate) struct PageContext {
     user: Rc<User>,
     /// It is empty until it has been loaded.
     metadata: Rc<ClusterMetadata>,
-    /// Whether `metadata` is only the last known one.
-    is_stale: bool,
     notices: RefCell<Vec<Notice>>,
     /// The brokers that have timed out or could not be reached. The page does not wait for them again.
     unresponsive: RefCell<BTreeMap<Address, BrokerError>>,
@@ -87,7 +85,6 @@ impl PageContext {
             services,
             user,
             metadata: Rc::default(),
-            is_stale: false,
             notices: RefCell::default(),
             unresponsive: RefCell::default(),
             reported: RefCell::default(),
@@ -151,12 +148,12 @@ impl PageContext {
     pub(crate) fn use_latest_metadata(&mut self) -> bool {
         let Some(latest) = self.user.metadata.latest() else { return false };
         self.metadata = latest;
-        self.is_stale = true;
         true
     }
 
-    pub(crate) fn is_stale(&self) -> bool {
-        self.is_stale
+    /// Records in this page's metadata that no broker responds.
+    pub(crate) fn mark_all_unresponsive(&mut self) {
+        Rc::make_mut(&mut self.metadata).add_probes(&BTreeMap::new());
     }
 
     /// Fails without a permission, so that a page sends no request that brokers would log as a denial.
@@ -291,9 +288,12 @@ impl PageContext {
         let pages = pages.into_inner();
         let asked = self.metadata.brokers.keys().copied().filter(|id| only.is_none_or(|only| only == *id));
         let missing = asked.filter(|id| !pages.contains_key(id)).collect();
-        let with_history =
-            |(id, page)| BrokerMetrics { history: self.services.histories.of_broker(id), id: id.get(), page };
-        ClusterMetrics::new(pages.into_iter().map(with_history).collect(), missing, history)
+        let histories = &self.services.histories;
+        // A broker's response shows that the user may read metrics, and so also the past ones of the others.
+        let ended =
+            if only.is_none() && !pages.is_empty() { histories.ended(|id| pages.contains_key(id)) } else { Vec::new() };
+        let with_history = |(id, page)| BrokerMetrics { history: histories.of_broker(id), id: id.get(), page };
+        ClusterMetrics::new(pages.into_iter().map(with_history).collect(), missing, history).with_ended(ended)
     }
 
     /// Tells the user that the data of a broker is missing. Only the first error of each broker is shown.

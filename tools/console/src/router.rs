@@ -151,7 +151,12 @@ impl Router {
             if !(shows_metadata && context.use_latest_metadata()) {
                 return Err(error.into());
             }
+            context.mark_all_unresponsive();
             context.notice(Level::Error, format!("{error} This page shows the last known brokers and topics."));
+        }
+        if context.metadata().lacks_controller {
+            context
+                .notice(Level::Error, "No controller is active, so leaders and in-sync replicas may be out of date.");
         }
         if context.metadata().lacks_reassignments {
             context.notice(Level::Warning, "No controller has listed the reassignments in progress.");

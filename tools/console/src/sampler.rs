@@ -20,6 +20,9 @@ use crate::groups::{lag, list_groups};
 
 const HISTORY_AGE_MAX_MS: i64 = 30_000;
 
+/// A history that has ended is kept for as long as the longest chart can show a part of it.
+const ENDED_HISTORY_AGE_MAX_MS: i64 = 3_600_000;
+
 pub(crate) struct Histories {
     /// The start of the console on both clocks. Points take monotonic times, so a step of the clock distorts no rate.
     start: (Instant, i64),
@@ -34,9 +37,18 @@ impl Histories {
 
     /// Returns the history of a broker, unless the sampler has stopped reaching it. Old rates would pass for current.
     pub(crate) fn of_broker(&self, id: BrokerId) -> Arc<History> {
-        let oldest_ms = self.now_ms() - HISTORY_AGE_MAX_MS;
-        let is_current = |history: &&Arc<History>| history.span().is_some_and(|(_, end_ms)| end_ms >= oldest_ms);
-        self.metrics.borrow().get(&id).filter(is_current).cloned().unwrap_or_default()
+        self.metrics.borrow().get(&id).filter(|it| self.is_newer(it, HISTORY_AGE_MAX_MS)).cloned().unwrap_or_default()
+    }
+
+    /// Returns the histories of the brokers that do not respond to a page or to the sampler, or have been removed.
+    pub(crate) fn ended(&self, responds: impl Fn(&BrokerId) -> bool) -> Vec<(BrokerId, Arc<History>)> {
+        let metrics = self.metrics.borrow();
+        let ended = metrics.iter().filter(|(id, it)| !(responds(id) && self.is_newer(it, HISTORY_AGE_MAX_MS)));
+        ended.map(|(id, history)| (*id, history.clone())).collect()
+    }
+
+    fn is_newer(&self, history: &History, age_ms: i64) -> bool {
+        history.span().is_some_and(|(_, end_ms)| end_ms >= self.now_ms() - age_ms)
     }
 
     /// Adds a point from a broker's metrics. They have several lines for each topic, so another thread parses them.
@@ -74,7 +86,8 @@ pub(crate) async fn run_metrics_sampling_loop(services: Rc<Services>) {
                 services.histories.record(id, page).await;
             };
             context.for_each_page(None, &prefixes, accept).await;
-            services.histories.metrics.borrow_mut().retain(|id, _| context.metadata().brokers.contains_key(id));
+            let histories = &services.histories;
+            histories.metrics.borrow_mut().retain(|_, history| histories.is_newer(history, ENDED_HISTORY_AGE_MAX_MS));
         }
         sleep_until(next).await;
     }

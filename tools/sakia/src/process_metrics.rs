@@ -1,16 +1,21 @@
-//! The standard Prometheus `process_*` metrics, read from `/proc` on each scrape, and the version of the binary.
+//! The standard Prometheus `process_*` metrics, read from `/proc` on each scrape, the version of the binary, and the
+//! hardware.
 
-use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use sakia_bench::cpu_time::ProcessTimes;
-use sakia_cli::host::labeled_number;
+use procfs::process::{LimitValue, Process};
 use sakia_metrics::{Counter, Gauge, Gauges, Registry, Unit, declare_metrics, metric};
 
 declare_metrics! {
     struct ProcessMetrics {
         /// Always 1. The label is the version of Sakia.
         build: Gauges = metric("sakia_build_info").labels(&["version"]),
+        /// Always 1. The labels describe the machine.
+        host: Gauges = metric("sakia_host_info").labels(&["cpu_model", "kernel"]),
+        /// CPUs that the process could use when it started, within its affinity mask and its cgroup's quota.
+        host_cpus: Gauge = metric("sakia_host_cpus"),
+        /// Memory that the process could use when it started, within its cgroup's limit.
+        host_memory: Gauge = metric("sakia_host_memory_bytes"),
         /// Start time of the process, in seconds since the Unix epoch.
         start_time: Gauge = metric("process_start_time_seconds"),
         /// User and system CPU time of the process.
@@ -39,61 +44,48 @@ pub fn register(registry: &Registry) {
     let metrics = ProcessMetrics::new(registry);
     metrics.build.with(&[env!("CARGO_PKG_VERSION")]).set(1);
     let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    metrics.start_time.set(i64::try_from(started.as_secs()).unwrap_or(i64::MAX));
+    set(&metrics.start_time, started.as_secs());
+    metrics.host.with(&[&sakia_io::host::cpu_model(), &sakia_io::host::kernel_release()]).set(1);
+    let host = sakia_cli::host::detect();
+    set(&metrics.host_cpus, host.cpus);
+    set(&metrics.host_memory, host.memory_bytes);
     registry.before_scrape(move || metrics.read());
 }
 
 impl ProcessMetrics {
     /// Updates the metrics. A value that cannot be read stays unchanged.
     fn read(&self) {
-        let text = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-        if let Some(times) = ProcessTimes::read("self") {
-            let micros = u64::try_from(times.own.as_micros()).unwrap_or(u64::MAX);
+        let Ok(process) = Process::myself() else { return };
+        if let Ok(stat) = process.stat() {
+            let micros = (stat.utime + stat.stime) * 1_000_000 / procfs::ticks_per_second();
             self.cpu.add(micros.saturating_sub(self.cpu.value()));
+            set(&self.virtual_memory, stat.vsize);
+            set(&self.threads, stat.num_threads);
         }
-        let status = text("status");
-        let io = text("io");
-        for (gauge, text, label, unit) in [
-            (&self.resident, &status, "VmRSS:", 1024),
-            (&self.virtual_memory, &status, "VmSize:", 1024),
-            (&self.threads, &status, "Threads:", 1),
-            (&self.disk_read, &io, "read_bytes:", 1),
-            (&self.disk_written, &io, "write_bytes:", 1),
-        ] {
-            if let Some(value) = labeled_number::<i64>(text, label) {
-                gauge.set(value * unit);
-            }
+        if let Ok(memory) = process.statm() {
+            set(&self.resident, memory.resident * procfs::page_size());
         }
-        if let Ok(files) = fs::read_dir("/proc/self/fd") {
-            // Do not count the descriptor that this listing uses.
-            self.files.set(i64::try_from(files.count()).unwrap_or(i64::MAX) - 1);
+        if let Ok(io) = process.io() {
+            set(&self.disk_read, io.read_bytes);
+            set(&self.disk_written, io.write_bytes);
         }
-        // The first number is the soft limit.
-        if let Some(files_max) = labeled_number(&text("limits"), "Max open files") {
-            self.files_max.set(files_max);
+        if let Ok(files) = process.fd_count() {
+            // `process` holds a descriptor of its own.
+            set(&self.files, files.saturating_sub(1));
+        }
+        if let Ok(LimitValue::Value(files_max)) = process.limits().map(|limits| limits.max_open_files.soft_limit) {
+            set(&self.files_max, files_max);
         }
     }
+}
+
+fn set(gauge: &Gauge, value: impl TryInto<i64>) {
+    gauge.set(value.try_into().unwrap_or(i64::MAX));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn keys_must_match_exactly() {
-        let io = "rchar: 9\nread_bytes: 0\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n";
-        assert_eq!(
-            ["write_bytes:", "bytes:", "write:"].map(|label| labeled_number(io, label)),
-            [Some(4096), None, None]
-        );
-    }
-
-    #[test]
-    fn open_file_limit_is_the_soft_limit() {
-        let limits = "Limit  Soft Limit  Hard Limit  Units\nMax processes  7  7  processes\nMax open files  1024  524288  files\n";
-        assert_eq!(labeled_number(limits, "Max open files"), Some(1024));
-        assert_eq!(labeled_number::<i64>("Max open files  unlimited  unlimited  files\n", "Max open files"), None);
-    }
 
     #[test]
     fn scrape_reports_plausible_values() {
@@ -107,6 +99,7 @@ mod tests {
         };
         assert!(value("process_resident_memory_bytes") > 1e5 && value("process_open_fds") >= 3.0, "{page}");
         assert_eq!(sakia_client::metrics::version_in(&page).as_deref(), Some(env!("CARGO_PKG_VERSION")));
+        assert!(value("sakia_host_cpus") >= 1.0 && value("sakia_host_memory_bytes") > 1e8, "{page}");
         assert!(value("process_max_fds") >= value("process_open_fds"), "{page}");
         assert!(value("process_start_time_seconds") > 1.7e9, "{page}");
         assert!(value("process_threads") >= 1.0 && value("process_cpu_seconds_total") < 1e6, "{page}");

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
+use procfs::FromRead;
+use procfs::process::Schedstat;
 use sakia_metrics::{Counters, Gauges, Registry, Unit, declare_metrics, metric};
 use tracing::info;
 
@@ -44,9 +46,8 @@ struct Sample {
 impl Sample {
     /// Returns `None` if the thread has exited, or if the kernel keeps no statistics.
     fn read(task: &Path) -> Option<Self> {
-        let text = fs::read_to_string(task.join("schedstat")).ok()?;
-        let mut fields = text.split_whitespace().skip(1).map(|field| field.parse().ok());
-        Some(Self { at: Instant::now(), waited_nanos: fields.next()??, timeslices: fields.next()?? })
+        let stat = Schedstat::from_file(task.join("schedstat")).ok()?;
+        Some(Self { at: Instant::now(), waited_nanos: stat.run_delay, timeslices: stat.pcount })
     }
 }
 

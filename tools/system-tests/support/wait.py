@@ -24,14 +24,17 @@ def wait_for(description, condition, timeout, ignore=()):
         time.sleep(POLL_INTERVAL)
 
 
-def eventually(check, timeout):
-    """Repeats `check` until its assertions pass, and returns its result. Raises the last failure after `timeout`."""
+def eventually(check, timeout, ignored=()):
+    """Repeats `check` until its assertions pass, and returns its result. Raises the last failure after `timeout`.
+
+    The exceptions in the tuple `ignored` count as failed assertions.
+    """
     __tracebackhide__ = True
     deadline = time.monotonic() + timeout
     while True:
         try:
             return check()
-        except AssertionError:
+        except (AssertionError, *ignored):
             if time.monotonic() > deadline:
                 raise
         time.sleep(POLL_INTERVAL)

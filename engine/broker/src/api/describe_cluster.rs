@@ -63,6 +63,7 @@ pub(super) async fn handle(
             body.include_cluster_authorized_operations,
             ResourceType::Cluster,
         ),
+        is_heartbeat_failing: context.replicas.metadata().is_heartbeat_failing.get(),
         ..DescribeClusterResponse::default()
     })
 }

@@ -36,7 +36,10 @@ pub(super) async fn handle(context: &ApiContext, request: &Request, body: Descri
         let Some(described) = result.await else {
             return DescribeLagResponse { error_code: ErrorCode::BrokerNotAvailable.code(), lags: Vec::new() };
         };
-        positions.into_iter().zip(described).for_each(|(position, lag)| lags[position] = lag);
+        for (position, lag) in positions.into_iter().zip(described) {
+            let records_in_rate = if body.include_rates { lag.records_in_rate } else { lags[position].records_in_rate };
+            lags[position] = OffsetLag { records_in_rate, ..lag };
+        }
     }
     DescribeLagResponse { error_code: ErrorCode::None.code(), lags }
 }

@@ -1,18 +1,17 @@
 //! Handles Sakia's DescribeMetrics, which returns the broker's metrics on a Kafka listener.
 //!
 //! A page can have many megabytes, so the blocking pool renders it. The series of topics that the sender may not
-//! describe are merged into the `__other__` series, which hides the names and keeps the sums. With an authorizer, the
-//! lag of groups is left out, because their offsets need a permission on each group.
+//! describe are merged into the `__other__` series, which hides the names and keeps the sums. The series of a group are
+//! left out unless the sender may describe both the group and the topic, as for its offsets.
 
 use std::collections::BTreeSet;
 
 use sakia_io::{maybe_yield, wall_clock_ms};
 use sakia_metadata::acl::{AclOperation, ResourceType};
-use sakia_metrics::{Format, NONE, OTHER, Registry, samples};
+use sakia_metrics::{Format, NONE, OTHER, Registry, is_verbatim_label, samples};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
-use sakia_replica::coordinators::lag::LAG_METRICS_PREFIX;
 
 use super::ApiContext;
 use super::redacted_metrics::merge_series;
@@ -24,6 +23,7 @@ const PAGE_BYTES_MAX: usize = 32 << 20;
 const PREFIXES_MAX: usize = 256;
 
 const TOPIC_LABEL: &str = "topic";
+const GROUP_LABEL: &str = "group";
 
 pub(super) async fn handle(
     context: &ApiContext,
@@ -48,20 +48,19 @@ async fn describe(
     let metrics = context.metrics.clone();
     let has_authorizer = context.access_control.is_enabled();
     let read = move || {
-        let is_selected = |name: &str| {
-            let is_restricted = has_authorizer && name.starts_with(LAG_METRICS_PREFIX);
-            !is_restricted && prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()))
-        };
-        let page = render(&metrics.registry, is_selected)?;
-        let topics = if has_authorizer { topics_in(&page) } else { BTreeSet::new() };
-        Ok::<_, ErrorCode>((page, topics))
+        let page = render(&metrics.registry, |name| prefixes.iter().any(|prefix| name.starts_with(prefix.as_str())))?;
+        let names = if has_authorizer { names_in(&page) } else { Names::default() };
+        Ok::<_, ErrorCode>((page, names))
     };
-    let (mut page, topics) = request.run_blocking(read).await?;
+    let (mut page, names) = request.run_blocking(read).await?;
     let timestamp_ms = wall_clock_ms();
     request.reserve_memory(2 * page.len()).await;
-    let hidden = denied_topics(context, request, topics).await;
-    if !hidden.is_empty() {
-        page = request.run_blocking(move || hide_topics(&page, &hidden)).await;
+    let hidden = Names {
+        topics: denied(context, request, ResourceType::Topic, names.topics).await,
+        groups: denied(context, request, ResourceType::Group, names.groups).await,
+    };
+    if !(hidden.topics.is_empty() && hidden.groups.is_empty()) {
+        page = request.run_blocking(move || hide_topics(&without_groups(&page, &hidden), &hidden.topics)).await;
     }
     Ok(DescribeMetricsResponse { error_code: ErrorCode::None.code(), timestamp_ms, page: page.into() })
 }
@@ -77,31 +76,59 @@ fn render(registry: &Registry, is_selected: impl Fn(&str) -> bool) -> Result<Str
     Ok(page)
 }
 
-fn topics_in(page: &str) -> BTreeSet<String> {
-    let mut topics = BTreeSet::new();
-    for sample in samples(page) {
-        let topic = sample.label(TOPIC_LABEL);
-        if !["", NONE, OTHER].contains(&topic) && !topics.contains(topic) {
-            topics.insert(topic.to_owned());
-        }
-    }
-    topics
+/// Values of the labels that name resources.
+#[derive(Default)]
+struct Names {
+    topics: BTreeSet<String>,
+    groups: BTreeSet<String>,
 }
 
-/// Returns those of `topics` that the sender of `request` may not describe. As for any listing, no denial is logged.
-async fn denied_topics(context: &ApiContext, request: &Request, topics: BTreeSet<String>) -> BTreeSet<String> {
+fn names_in(page: &str) -> Names {
+    let mut names = Names::default();
+    for sample in samples(page) {
+        let topic = sample.label(TOPIC_LABEL);
+        if !["", NONE, OTHER].contains(&topic) && !names.topics.contains(topic) {
+            names.topics.insert(topic.to_owned());
+        }
+        let group = sample.label(GROUP_LABEL);
+        if !group.is_empty() && !names.groups.contains(group) {
+            names.groups.insert(group.to_owned());
+        }
+    }
+    names
+}
+
+/// Returns those of `names` that the sender of `request` may not describe. As for any listing, no denial is logged.
+async fn denied(
+    context: &ApiContext,
+    request: &Request,
+    resource_type: ResourceType,
+    names: BTreeSet<String>,
+) -> BTreeSet<String> {
     let mut denied = BTreeSet::new();
-    for topic in topics {
+    for name in names {
         let is_allowed = context.replicas.with_image(|image| {
             let access = context.access_control.access(&image.acls, request);
-            access.is_allowed(AclOperation::Describe, ResourceType::Topic, &topic)
+            access.is_allowed(AclOperation::Describe, resource_type, &name)
         });
-        if !is_allowed {
-            denied.insert(topic);
+        // The ACLs of a group are unknown if its label may stand for another ID.
+        if !(is_allowed && is_verbatim_label(&name)) {
+            denied.insert(name);
         }
         maybe_yield().await;
     }
     denied
+}
+
+/// Removes the series of the hidden groups, and those of any group in a hidden topic.
+fn without_groups(page: &str, hidden: &Names) -> String {
+    let is_hidden = |line: &str| {
+        samples(line).any(|sample| {
+            let group = sample.label(GROUP_LABEL);
+            !group.is_empty() && (hidden.groups.contains(group) || hidden.topics.contains(sample.label(TOPIC_LABEL)))
+        })
+    };
+    page.split_inclusive('\n').filter(|line| !is_hidden(line)).collect()
 }
 
 /// Merges the series of the `hidden` topics into the series of the topic `__other__`.
@@ -129,7 +156,7 @@ mod tests {
         registry.summaries(Description::new("wait_recent", "Wait.").summary_of("wait"));
         wait.with(&["a\"b", "secret"]).record(7);
         let page = render(&registry, |_| true).expect("the page is small");
-        assert_eq!(topics_in(&page), ["open".to_owned(), "secret".to_owned()].into());
+        assert_eq!(names_in(&page).topics, ["open".to_owned(), "secret".to_owned()].into());
 
         let page = hide_topics(&page, &["secret".to_owned()].into());
         let expected = [

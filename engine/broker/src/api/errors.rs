@@ -73,6 +73,7 @@ errors! {
     describe_client_quotas { DescribeClientQuotasResponse: error_code; }
     describe_cluster { DescribeClusterResponse: error_code; }
     describe_groups { DescribeGroupsResponse: groups; DescribedGroup: error_code; }
+    describe_controllers { DescribeControllersResponse: error_code; }
     describe_lag { DescribeLagResponse: error_code; }
     describe_log_dirs { DescribeLogDirsResponse: error_code results; DescribeLogDirsResult: error_code; }
     describe_metrics { DescribeMetricsResponse: error_code; }

@@ -59,6 +59,8 @@ pub(super) struct FetchLimits {
     pub(super) bytes_max: usize,
     pub(super) bytes_min: usize,
     pub(super) deadline: Instant,
+    /// Whether a quota has lowered `bytes_max`.
+    pub(super) is_capped: bool,
 }
 
 impl FetchLimits {
@@ -67,13 +69,13 @@ impl FetchLimits {
         let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
         let bytes_max = if view.replica().is_some() { bytes_max } else { bytes_max.min(consumer_bytes_max) };
         let bytes_min = usize::try_from(view.min_bytes()).unwrap_or(0).min(bytes_max);
-        Self { bytes_max, bytes_min, deadline: now() + wait }
+        Self { bytes_max, bytes_min, deadline: now() + wait, is_capped: false }
     }
 
     /// Lowers the size limit, and the minimum with it.
     fn capped(self, bytes_max: usize) -> Self {
         let bytes_max = self.bytes_max.min(bytes_max.max(1));
-        Self { bytes_max, bytes_min: self.bytes_min.min(bytes_max), ..self }
+        Self { bytes_max, bytes_min: self.bytes_min.min(bytes_max), is_capped: bytes_max < self.bytes_max, ..self }
     }
 }
 
@@ -127,7 +129,7 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
             }
             None => {
                 let zone = context.zones.resolve(&state.zone, &request, view.rack_id());
-                context.meter.begin_fetch(&state.meter, zone.relation, &request);
+                context.meter.begin_fetch(&state, zone.relation, &request);
                 let response = handle_consumer_fetch(&context, request, &state, &zone, view, limits).await;
                 context.meter.complete_fetch(&state.meter, zone.relation, &response);
                 response

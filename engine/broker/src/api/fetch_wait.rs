@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use sakia_io::sync::select::{Either, either};
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Elapsed, Instant, now, timeout};
+use sakia_io::{Elapsed, Instant, now, random_u64, timeout};
 use sakia_log::AtLeastOne;
 use sakia_metrics::GaugeGuard;
 use sakia_network::connection::Request;
@@ -165,12 +165,17 @@ impl DelayedFetch<'_> {
         let Self { context, request, limits, .. } = *self;
         let session = &mut *self.session;
         review_session(context, request, session).await;
-        let (reads, rejected) = session
+        let (mut reads, rejected) = session
             .take_reads(|topic, index| {
                 authorize_read(context, request, topic)?;
                 resolve_partition(&*resolve_topic(context, topic)?, index)
             })
             .await;
+        // A client without a session rotates its partitions with each request, including the throttled ones, so the
+        // same partition can be first whenever the quota allows a response. The response keeps the request's order.
+        if limits.is_capped && !matches!(self.kind, FetchKind::Incremental { .. }) {
+            reads.sort_by_cached_key(|_| random_u64());
+        }
         let requested_bytes =
             reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
         let permit = acquire_response_memory(context, request, requested_bytes, limits.deadline).await;

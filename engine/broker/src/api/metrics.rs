@@ -19,7 +19,7 @@ use sakia_replica::metrics::cost::CostMetrics;
 use sakia_replica::metrics::{purgatory_size, replication_control_bytes_out};
 use sakia_security::quota::QuotaMetrics;
 
-use super::metering::{ClientRateFamilies, ProducerFamilies, TrafficFamilies};
+use super::metering::{ClientRateFamilies, ProducerFamilies, TrafficFamilies, WriteFamilies};
 
 declare_metrics! {
     /// The metrics of the client listener.
@@ -29,6 +29,8 @@ declare_metrics! {
         pub(super) client_rates: ClientRateFamilies,
         pub(super) client_traffic: Arc<ClientSeriesTable<TrafficFamilies>> =>
             |registry| Arc::new(ClientSeriesTable::new(TrafficFamilies::new(registry))),
+        pub(super) client_writes: Arc<ClientSeriesTable<WriteFamilies>> =>
+            |registry| Arc::new(ClientSeriesTable::new(WriteFamilies::new(registry))),
         pub sockets: SocketMetrics,
         pub quotas: QuotaMetrics,
         /// Connections closed because of an invalid request.

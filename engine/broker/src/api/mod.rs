@@ -18,6 +18,7 @@ mod context;
 mod delete_records;
 mod describe_cluster;
 mod describe_configs;
+mod describe_controllers;
 mod describe_lag;
 mod describe_log_dirs;
 mod describe_metrics;
@@ -179,6 +180,7 @@ const UNADVERTISED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::MirrorAppend, 0, 0),
     (ApiKey::MirrorHeartbeat, 0, 0),
     (ApiKey::DescribeLag, 0, 0),
+    (ApiKey::DescribeControllers, 0, 0),
 ];
 
 /// The estimated memory for one topic or partition in a response, including its encoding. Decoding reserves memory only
@@ -375,6 +377,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::DescribeReplicas => serve(context.clone(), request, async move |_: &_, request: &Request, body| {
             describe_replicas::handle(context, request, body).await
         }),
+        ApiKey::DescribeControllers => serve(context, request, describe_controllers::handle),
         ApiKey::DescribeLag => serve(context, request, describe_lag::handle),
         ApiKey::DescribeTopicPartitions => serve(context, request, describe_topic_partitions::handle),
         ApiKey::ConsumerGroupHeartbeat => serve(context, request, consumer_groups::heartbeat),

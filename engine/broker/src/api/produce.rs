@@ -45,10 +45,11 @@ use sakia_replica::placement::{Access, ByShard};
 use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 use sakia_wal::relay::RelayConnection;
 use smallvec::SmallVec;
+use usize_cast::FromUsize;
 
 use super::authorization::{DeniedTopics, authorize_produce, is_transactional};
 use super::client_zone::ConnectionZone;
-use super::metering::RequestShape;
+use super::metering::{RequestShape, WrittenBytes};
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::relay::{self, RelayedProduce};
 use super::txn_verification::ProduceVerification;
@@ -248,7 +249,8 @@ pub(super) async fn start(
     }
     let route = if zone == ZoneRelation::Other { context.zones.direct_route(&state.zone, &request) } else { None };
     let mut pending = PendingProduce::new(&view, shape, relayed, route);
-    dispatch_batches(&context, &view, &denied, request.api_version, verification, &mut pending).await;
+    let attribute = |topic, bytes| context.meter.attribute_write(&request, topic, bytes);
+    dispatch_batches(&context, &view, &denied, request.api_version, verification, &mut pending, attribute).await;
     recycle(&context, view);
     request.release_frame();
     let relay_connection = state.relay.clone();
@@ -277,7 +279,7 @@ pub(super) async fn start_relayed(
     let shape = RequestShape::relayed(is_limited && view.acks() == Some(Acks::All));
     let zone = context.zones.relay_zone(&ConnectionZone::default(), &request);
     let mut pending = PendingProduce::new(&view, shape, None, Some(Arc::new(ProduceRoute::Relayed { zone, stamp })));
-    dispatch_batches(&context, &view, &denied, request.api_version, verification, &mut pending).await;
+    dispatch_batches(&context, &view, &denied, request.api_version, verification, &mut pending, |_, _| ()).await;
     recycle(&context, view);
     request.release_frame();
     Box::pin(async move {
@@ -358,6 +360,7 @@ fn recycle(context: &ApiContext, mut view: ProduceView) {
     context.spare_produce_view.set(view);
 }
 
+/// `attribute` receives the size of each topic's batches that are valid or relayed.
 async fn dispatch_batches(
     context: &ApiContext,
     view: &ProduceView,
@@ -365,6 +368,7 @@ async fn dispatch_batches(
     version: i16,
     verification: Result<Option<ProduceVerification>, ErrorCode>,
     pending: &mut PendingProduce,
+    attribute: impl Fn(TopicId, WrittenBytes),
 ) {
     let request_error = verification.as_ref().err().copied();
     let verification = verification.ok().flatten();
@@ -391,6 +395,7 @@ async fn dispatch_batches(
         let partition_responses = Vec::with_capacity(topic.partitions().len());
         pending.topics.push(TopicProduceResponse { name, topic_id, partition_responses });
         pending.topic_starts.push(topic_start);
+        let mut written = WrittenBytes::default();
         for (request_index, partition) in (topic_start..).zip(topic.partitions()) {
             if dispatcher.is_full() {
                 Box::pin(dispatcher.send(pending)).await;
@@ -401,6 +406,9 @@ async fn dispatch_batches(
             let entries = &mut pending.topics.last_mut().expect("the topic was just added").partition_responses;
             entries.push(error_response(partition.index(), not_leader));
             if let Some(code) = pending.relayed.as_ref().and_then(|relayed| relayed.error(request_index)) {
+                let bytes = u64::from_usize(partition.records_bytes().len());
+                written.all += bytes;
+                written.relayed += bytes;
                 pending.set_error(request_index, PartitionError::code(code));
                 continue;
             }
@@ -423,6 +431,7 @@ async fn dispatch_batches(
             };
             match checked {
                 Ok(batch) => {
+                    written.all += u64::from_usize(batch.len());
                     pending.shape.add_batch(key, batch.len(), batch.header().record_count);
                     dispatcher.push(request_index, key, batch, txn_origin);
                 }
@@ -431,6 +440,9 @@ async fn dispatch_batches(
                     pending.set_append_error(request_index, key, error);
                 }
             }
+        }
+        if let Ok(target) = &target {
+            attribute(target.topic_id, written);
         }
         topic_start += topic.partitions().len();
     }

@@ -11,7 +11,7 @@ use sakia_metrics::{OTHER, Sample, samples};
 const NAME_LABELS: [&str; 8] = ["topic", "partition", "group", "principal", "user", "client", "client_id", "host"];
 
 /// How the names of the gauges end whose sum has no meaning. Their largest value is kept instead.
-const NOT_ADDITIVE: [&str; 2] = ["_seconds", "_batch_bytes"];
+const NOT_ADDITIVE: [&str; 3] = ["_seconds", "_batch_bytes", "_ratio"];
 
 /// Removes the names of all topics, groups, users and clients.
 pub(crate) fn hide_names(page: &str) -> String {

@@ -106,7 +106,6 @@ pub(super) async fn handle(
         context.metrics.replication_control_bytes_out.add(control_bytes);
         if zone == ZoneRelation::Other {
             context.metrics.cost.control_bytes.add(request_bytes + control_bytes);
-            context.metrics.cost.record_bytes.add(u64::try_from(records).unwrap_or(0));
         }
     }
     response

@@ -60,12 +60,21 @@ struct Mute {
     client: Rc<ClientQuotaSet>,
 }
 
+impl Mute {
+    fn remaining(&self) -> Duration {
+        let at = now();
+        self.until.max(at) - at
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct ConnectionThrottle {
     /// The quotas of the latest request that needed them.
     client: RefCell<Option<Rc<ClientQuotaSet>>>,
     /// The mute that ends last. Concurrent reasons to throttle therefore overlap instead of adding up.
     mute: RefCell<Option<Mute>>,
+    /// The time of all mutes that [`Self::take_muted_time`] has not returned, including what remains of `mute`.
+    muted_time: Cell<Duration>,
     /// The number of fetches in a row that were throttled.
     pub(super) throttled_fetches: Cell<u32>,
 }
@@ -123,9 +132,16 @@ impl ConnectionThrottle {
         let muted_until = mute.as_ref().map_or(at, |mute| mute.until.max(at));
         if until > muted_until {
             quota.count_throttle(until - muted_until);
+            self.muted_time.update(|time| time + (until - muted_until));
             *mute = Some(Mute { until, quota: quota.clone(), client: client.clone() });
         }
         Some(until)
+    }
+
+    /// Returns for how long the connection has been muted since the previous call.
+    pub(crate) fn take_muted_time(&self) -> Duration {
+        let remaining = self.mute.borrow().as_ref().map_or(Duration::ZERO, Mute::remaining);
+        self.muted_time.replace(remaining).saturating_sub(remaining)
     }
 
     pub(crate) fn is_muted(&self) -> bool {
@@ -151,6 +167,8 @@ impl ConnectionThrottle {
         let is_same = |quota: &Quota| std::ptr::eq(quota.limiter(), mute.quota.limiter());
         if client.muting().into_iter().flatten().any(is_same) {
             *slot = Some(Mute { client: Rc::new(client), ..mute });
+        } else {
+            self.muted_time.update(|time| time.saturating_sub(mute.remaining()));
         }
     }
 }

@@ -30,7 +30,7 @@ queries, as of August 2026, have run in Prometheus, but have not been displayed 
 
 - **Strimzi's `strimzi-kafka.json`**, from `examples/metrics/grafana-dashboards`. The JVM panels stay empty,
   as do those for memory, CPU and disk space, which query Kubernetes for Strimzi's pods. The log size is per
-  shard unless `metrics.partitions.enable` is set.
+  topic unless `metrics.partitions.enable` is set.
 - **Strimzi's `strimzi-kraft.json`**, from the same directory, shows the controllers' state, leader, epoch,
   offsets and commit latency. The same panels stay empty, and Sakia has no metrics for the vote and the rates.
 - **Grafana's `kafka-overview-dashboard.json`**, from `kafka-observ-lib` in `grafana/jsonnet-libs`. Sakia has

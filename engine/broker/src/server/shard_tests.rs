@@ -1650,7 +1650,7 @@ fn log_size_metric_is_removed_with_last_log_of_topic() {
         harness.registry.render(&mut scrape);
         scrape
     };
-    let series = "kafka_log_log_size{topic=\"orders\",partition=\"shard-1\"} ";
+    let series = "kafka_log_log_size{topic=\"orders\",partition=\"all\"} ";
     let leading = broker.clone();
     harness.run(async move {
         leading.send_image(&[0, 1], &[create_led_topic(key, TOPIC)]).await;
@@ -1682,7 +1682,7 @@ fn under_replicated_metric_is_reported_per_topic_without_per_partition_metrics()
     harness.world.run_for(Duration::from_millis(1_100));
     let mut scrape = String::new();
     harness.registry.render(&mut scrape);
-    let series = "kafka_cluster_partition_underreplicated{topic=\"orders\",partition=\"shard-1\"}";
+    let series = "kafka_cluster_partition_underreplicated{topic=\"orders\",partition=\"all\"}";
     let published: Vec<&str> = scrape.lines().filter(|line| line.starts_with(series)).collect();
     assert_eq!(published, [format!("{series} 1")]);
 }

@@ -1608,10 +1608,10 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         int(1, 1_000_000),
         "1000",
         Effect::Set(|c, v| c.tiered_storage.max_client_sensors = v.usize()),
-        "The maximum number of combinations of principal, client ID and topic that are tracked separately, for reads \
-         from tiered storage and again for cross-zone traffic. At the limit, the least recently active ones are \
-         merged into `__other__`. Cross-zone traffic of a new one is counted there until another has become idle, \
-         unless another principal has more than its share.",
+        "The maximum number of combinations of principal, client ID and topic that are tracked separately, for each of \
+         writes, cross-zone traffic and reads from tiered storage. At the limit, the least recently active ones are \
+         merged into `__other__`. Traffic of a new one is counted there until another has become idle, unless another \
+         principal has more than its share.",
     ),
     key(
         "remote.log.price.list",

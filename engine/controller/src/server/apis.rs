@@ -11,9 +11,9 @@ use sakia_protocol::messages::{
     add_raft_voter, allocate_producer_ids, alter_client_quotas, alter_configs, alter_partition,
     alter_partition_reassignments, alter_user_scram_credentials, broker_heartbeat, broker_registration, create_acls,
     create_partitions, create_topics, delete_acls, delete_topics, describe_acls, describe_client_quotas,
-    describe_cluster, describe_configs, describe_quorum, describe_user_scram_credentials, elect_leaders, envelope,
-    incremental_alter_configs, list_partition_reassignments, metadata_stream, open_wal_epoch, remove_raft_voter,
-    stream_floor, unregister_broker, update_features,
+    describe_cluster, describe_configs, describe_controllers, describe_quorum, describe_user_scram_credentials,
+    elect_leaders, envelope, incremental_alter_configs, list_partition_reassignments, metadata_stream, open_wal_epoch,
+    remove_raft_voter, stream_floor, unregister_broker, update_features,
 };
 
 use super::ErrorResponse;
@@ -76,6 +76,7 @@ pub(super) const APIS: &[Api] = &[
     cluster::<metadata_stream::MetadataStreamRequest>(0, 0, ClusterAction),
     cluster::<open_wal_epoch::OpenWalEpochRequest>(0, 0, ClusterAction),
     cluster::<stream_floor::StreamFloorRequest>(0, 0, ClusterAction),
+    cluster::<describe_controllers::DescribeControllersRequest>(0, 0, ClusterAction),
     raft(ApiKey::RaftAppendEntries),
     raft(ApiKey::RaftVote),
     raft(ApiKey::RaftPreVote),

@@ -11,6 +11,7 @@ use sakia_io::{Instant, TaskPriority, now, spawn};
 use sakia_metadata::Image;
 use sakia_metadata::acl::AclOperation;
 use sakia_metadata::scram::ScramCredentials;
+use sakia_metrics::Registry;
 use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{LocalFuture, Request, RequestHandler, Response};
 use sakia_network::handler_memory::HandlerResources;
@@ -20,6 +21,7 @@ use sakia_protocol::codec::{Decode, Encode, WireError, decode_leading};
 use sakia_protocol::header::encode_response;
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
+use sakia_protocol::messages::describe_controllers::DescribeControllersRequest;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use sakia_security::quota::QuotaManager;
 
@@ -30,8 +32,8 @@ use super::peers::handle_raft_message;
 use super::security::{Authorization, InitialUsers, acls, envelope, quotas, scram};
 use super::{
     AdminContext, ApiError, BrokerProgress, ClientAccess, ConfigManager, ErrorResponse, alter_configs, alter_partition,
-    create_partitions, create_topics, delete_topics, describe_cluster, describe_quorum, elect_leaders, features,
-    heartbeat, metadata_stream, object_ack, producer_ids, reassignments, registration, voters,
+    create_partitions, create_topics, delete_topics, describe_cluster, describe_controllers, describe_quorum,
+    elect_leaders, features, heartbeat, metadata_stream, object_ack, producer_ids, reassignments, registration, voters,
 };
 use crate::broker_health::BrokerHealth;
 use crate::{Controller, PeerMessage};
@@ -45,6 +47,7 @@ pub(super) struct ControllerApi {
     pub(super) initial_users: Rc<InitialUsers>,
     pub(super) broker_health: RefCell<BrokerHealth>,
     pub(super) broker_progress: BrokerProgress,
+    pub(super) registry: Registry,
     pub(super) admin_requests: Rc<Semaphore>,
     pub(super) resources: Rc<HandlerResources>,
 }
@@ -187,6 +190,11 @@ impl ControllerApi {
                 let current = configs.current();
                 let authorize = |operation, kind, name: &str| context.authorize(operation, kind, name);
                 serve(request, |body| describe_configs(body, &current, configs, authorize)).await
+            }
+            ApiKey::DescribeControllers => {
+                let current = configs.current();
+                serve(request, |_: DescribeControllersRequest| describe_controllers::handle(&current, &self.registry))
+                    .await
             }
             ApiKey::AlterConfigs => {
                 serve(request, |body: AlterConfigsRequest| alter_configs::handle(context, configs, body)).await

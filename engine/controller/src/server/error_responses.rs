@@ -8,9 +8,9 @@ use sakia_protocol::messages::{
     add_raft_voter, allocate_producer_ids, alter_client_quotas, alter_configs, alter_partition,
     alter_partition_reassignments, alter_user_scram_credentials, broker_heartbeat, broker_registration, create_acls,
     create_partitions, create_topics, delete_acls, delete_topics, describe_acls, describe_client_quotas,
-    describe_cluster, describe_configs, describe_quorum, describe_user_scram_credentials, elect_leaders, envelope,
-    incremental_alter_configs, list_partition_reassignments, metadata_stream, open_wal_epoch, remove_raft_voter,
-    stream_floor, unregister_broker, update_features,
+    describe_cluster, describe_configs, describe_controllers, describe_quorum, describe_user_scram_credentials,
+    elect_leaders, envelope, incremental_alter_configs, list_partition_reassignments, metadata_stream, open_wal_epoch,
+    remove_raft_voter, stream_floor, unregister_broker, update_features,
 };
 
 /// A request to which a node can respond with one error, in the places where Kafka puts it.
@@ -39,6 +39,7 @@ top_level_errors! {
     describe_acls::{DescribeAclsRequest, DescribeAclsResponse} error_message;
     describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse} error_message;
     describe_cluster::{DescribeClusterRequest, DescribeClusterResponse} error_message;
+    describe_controllers::{DescribeControllersRequest, DescribeControllersResponse};
     describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse} error_message;
     envelope::{EnvelopeRequest, EnvelopeResponse};
     list_partition_reassignments::{ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse} error_message;

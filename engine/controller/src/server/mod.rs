@@ -7,8 +7,8 @@
 //!   `producer_ids`.
 //! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
 //!   `elect_leaders`, `reassignments`, `describe_quorum`, `voters`, `features` and the alterations in `security`.
-//! - Requests that each node handles by itself: `describe_cluster`, `describe_configs` and the descriptions in
-//!   `security`.
+//! - Requests that each node handles by itself: `describe_cluster`, `describe_configs`, `describe_controllers` and the
+//!   descriptions in `security`.
 //! - Raft messages from other controllers: `peers`.
 //!
 //! A handler is a function that receives the [`Controller`], or an `AdminContext` if it acts for a client. State that
@@ -29,6 +29,7 @@ mod create_topics;
 mod delete_topics;
 mod describe_cluster;
 mod describe_configs;
+mod describe_controllers;
 mod describe_quorum;
 mod dispatch;
 mod elect_leaders;
@@ -199,6 +200,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         initial_users: Rc::new(InitialUsers::new(&process_config.quorum.initial_scram_users)),
         broker_health: RefCell::new(BrokerHealth::new(process_config.session_timeout)),
         broker_progress: BrokerProgress::default(),
+        registry: registry.clone(),
         admin_requests: Semaphore::new(ADMIN_REQUESTS_MAX),
         resources: Rc::new(HandlerResources::new(HandlerMemory::new(
             process_config.memory.handler_bytes,

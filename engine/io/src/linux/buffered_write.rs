@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use procfs::{FromBufRead, VmStat};
 use tracing::warn;
 
 use super::monotonic_now;
@@ -97,10 +98,8 @@ fn monitor_dirty_pages() -> io::Result<Infallible> {
 /// Returns whether the dirty pages in `vmstat` exceed the kernel's *freerun ceiling*, above which it pauses writers.
 /// The ceiling is halfway between the threshold for background writeback and the hard limit.
 fn is_throttling(vmstat: &str) -> io::Result<bool> {
-    let pages = |name: &str| {
-        let value = vmstat.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok());
-        value.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{name} is missing")))
-    };
+    let VmStat(counters) = VmStat::from_buf_read(vmstat.as_bytes()).map_err(io::Error::other)?;
+    let pages = |name: &str| counters.get(name).copied().ok_or_else(|| io::Error::other(format!("{name} is missing")));
     let ceiling = pages("nr_dirty_background_threshold")?.midpoint(pages("nr_dirty_threshold")?);
     Ok(pages("nr_dirty")? + pages("nr_writeback")? > ceiling)
 }

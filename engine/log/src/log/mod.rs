@@ -736,8 +736,7 @@ impl Log {
         TimestampSearch::new(&self.0.reader, &self.0.resources.search_permit).find(query, below).await
     }
 
-    /// Reads the largest timestamp (ms) of the first batch in `from..below` that has records for consumers, if there is
-    /// one.
+    /// Reads the timestamp (ms) of the first record in `from..below` that is not a transaction marker, if there is one.
     ///
     /// # Errors
     /// Those of [`Self::read`].
@@ -745,9 +744,9 @@ impl Log {
         TimestampSearch::new(&self.0.reader, &self.0.resources.search_permit).timestamp_at(from, below).await
     }
 
-    /// Returns the timestamps (ms) of the entries of the time index before and after `offset`, if they are in memory.
-    pub fn timestamps_around(&self, offset: Offset) -> Option<(i64, i64)> {
-        self.0.store.segments().containing(offset).index.as_ref()?.timestamps_around(offset)
+    /// Returns a timestamp (ms) that is at least that of the record at `offset`, if the time index is in memory.
+    pub fn timestamp_bound(&self, offset: Offset) -> Option<i64> {
+        self.0.store.segments().containing(offset).index.as_ref()?.timestamp_bound(offset)
     }
 
     /// Returns the timestamp (ms) and offset of the first record in `batches` at or after both `timestamp_ms` and the

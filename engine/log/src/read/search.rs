@@ -62,9 +62,14 @@ impl<'a> TimestampSearch<'a> {
         loop {
             let bounds = ReadBounds { from, below, bytes_max: 1, at_least_one: AtLeastOne::Yes };
             let read = self.reader.read(None, bounds).await?;
-            let Some(header) = read.batches().next().map(|batch| batch.header) else { return Ok(None) };
-            if !header.attributes.is_control() && header.record_count > 0 {
-                return Ok(Some(header.max_timestamp_ms));
+            let Some(batch) = read.batches().next() else { return Ok(None) };
+            if !batch.header.attributes.is_control() {
+                let found = self.search_from(batch.bytes, i64::MIN, from).await;
+                if let Some((timestamp_ms, _)) =
+                    found.map_err(|(base, error)| self.corrupt_batch_error(base, &error))?
+                {
+                    return Ok(Some(timestamp_ms));
+                }
             }
             from = read.next;
             maybe_yield().await;
@@ -144,7 +149,16 @@ impl<'a> TimestampSearch<'a> {
         batches: &[u8],
         timestamp_ms: i64,
     ) -> Result<Found, (Offset, RecordsError)> {
-        let start = self.log_start_offset();
+        self.search_from(batches, timestamp_ms, self.log_start_offset()).await
+    }
+
+    /// Finds the first record in `batches` that is at or after both `timestamp_ms` and `start`.
+    async fn search_from(
+        &self,
+        batches: &[u8],
+        timestamp_ms: i64,
+        start: Offset,
+    ) -> Result<Found, (Offset, RecordsError)> {
         for batch in headers(batches).filter(|batch| batch.header.max_timestamp_ms >= timestamp_ms) {
             let mut found = find_record(
                 batch.bytes,

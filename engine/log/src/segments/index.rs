@@ -196,11 +196,10 @@ impl SegmentIndex {
         found.checked_sub(1).map_or(self.base, |at| self.absolute(self.times[at].relative))
     }
 
-    /// Returns the timestamps (ms) of the last time entry before `offset` and of the first one after it, if both exist.
-    pub fn timestamps_around(&self, offset: Offset) -> Option<(i64, i64)> {
-        let before = self.times.partition_point(|entry| self.absolute(entry.relative) < offset).checked_sub(1)?;
-        let after = self.times[before..].iter().find(|entry| self.absolute(entry.relative) > offset)?;
-        Some((self.times[before].timestamp_ms, after.timestamp_ms))
+    /// Returns a timestamp (ms) that is at least that of the record at `offset`.
+    pub fn timestamp_bound(&self, offset: Offset) -> Option<i64> {
+        let after = self.times.get(self.times.partition_point(|entry| self.absolute(entry.relative) <= offset));
+        after.map(|entry| entry.timestamp_ms).or(self.max_timestamp.map(|max| max.timestamp_ms))
     }
 
     pub fn max_timestamp(&self) -> Option<MaxTimestamp> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sakia_io::{sleep, wall_clock_ms};
+use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
 use sakia_protocol::ids::Offset;
 
 use super::harness::{TestMachine, batch, closed, crashed, epoch, open, small_segments, wait_until_written};
@@ -36,16 +37,22 @@ async fn start_after_retention(log: &Log) -> i64 {
 }
 
 #[test]
-fn timestamp_of_an_offset_is_read_from_its_batch_and_bracketed_by_the_index() {
+fn timestamp_of_an_offset_is_that_of_its_record_and_not_of_its_batch() {
     TestMachine::new(1).run(async {
         let log = open(LogConfig::default(), closed()).await;
-        append(&log, &[100, 200, 300, 400, 500]).await;
-        let end = log.written_offset();
-        for (offset, expected) in [(0, Some(100)), (3, Some(400)), (5, None)] {
-            assert_eq!(log.timestamp_at(Offset::new(offset), end).await.unwrap(), expected);
+        for codec in Compression::ALL {
+            let base = log.written_offset().get();
+            let mut builder = BatchBuilder::new(codec);
+            for timestamp_ms in [300, 100, 7_200_000] {
+                builder.push(NewRecord { timestamp_ms, key: None, value: Some(b"v"), headers: &[] });
+            }
+            log.append_as_leader(&builder.build(), epoch(0), wall_clock_ms()).unwrap();
+            wait_until_written(&log).await;
+            for (offset, expected) in (base..).zip([Some(300), Some(100), Some(7_200_000), None]) {
+                assert_eq!(log.timestamp_at(Offset::new(offset), log.written_offset()).await.unwrap(), expected);
+            }
+            assert_eq!(log.timestamp_bound(Offset::new(base)), Some(7_200_000));
         }
-        let around = [1, 2, 3, 4].map(|offset| log.timestamps_around(Offset::new(offset)));
-        assert_eq!(around, [None, Some((200, 400)), Some((300, 500)), None]);
     });
 }
 

@@ -18,6 +18,7 @@ use sakia_io::sync::select::{Either, either};
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Signal, TaskPriority, blocking, now};
 use sakia_metadata::Image;
+use sakia_metadata::image::Listener;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::peer::{PeerAddress, PeerClient, PeerConnector, RpcError};
 use sakia_protocol::api::error::ErrorCode;
@@ -323,6 +324,18 @@ impl ControllerClient {
             self.discover_leader(&selected.connections).await;
         }
         result
+    }
+
+    /// Sends an admin request to one voter, whether or not it is active.
+    pub(super) async fn call_voter<R: Request>(
+        &self,
+        voter: &Listener,
+        request: &R,
+        version: i16,
+        timeout: Duration,
+    ) -> Result<R::Response, RpcError> {
+        let connections = self.connections_to(ControllerAddress { host: voter.host.clone(), port: voter.port });
+        connections.call(Channel::Admin, request, version, timeout).await
     }
 
     /// Forwards a client's request frame to the selected controller in an Envelope.

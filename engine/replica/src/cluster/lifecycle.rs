@@ -429,8 +429,9 @@ impl BrokerLifecycle {
                         "; check that the controllers are running, and their addresses in controller.quorum.*"
                     }
                     RequestError::Rejected(ErrorCode::ClusterAuthorizationFailed) => {
-                        "; add the principal of this broker to super.users on every node. The log of the controller \
-                         shows the principal"
+                        "; admit the principal of this broker with `sakia acl create --principal PRINCIPAL --cluster \
+                         --operation cluster-action,alter`, or list it in super.users if the cluster is new. The log \
+                         of the controller shows the principal"
                     }
                     RequestError::Rejected(_) | RequestError::NodeIdInUse => "",
                 };

@@ -14,6 +14,7 @@ use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicIdPartition, Uuid};
 use sakia_protocol::messages::create_topics::CreatableTopic;
+use sakia_protocol::messages::describe_controllers::DescribedController;
 use sakia_replication::IsrProposal;
 
 use super::placement::messages::{MoveError, PlacementUpdate};
@@ -37,7 +38,12 @@ pub enum ClusterUpdate {
     Resume,
     /// Responds whether the shard's disk operations have made progress since the previous check. `unfenced_at` is when
     /// the broker sent the last heartbeat that found it unfenced, and `cut_off` is set while it has lost the cluster.
-    CheckProgress { unfenced_at: Option<Instant>, cut_off: Option<Arc<CutOff>>, reply: OneshotSender<bool> },
+    CheckProgress {
+        unfenced_at: Option<Instant>,
+        is_heartbeat_failing: bool,
+        cut_off: Option<Arc<CutOff>>,
+        reply: OneshotSender<bool>,
+    },
     /// Places or moves partitions.
     Placement(PlacementUpdate),
 }
@@ -88,6 +94,8 @@ pub enum ControlMessage {
     /// Forwards a client's request frame unchanged to the controller. Responds with the response frame once the
     /// shards see its change, or with `None` if the request failed or timed out.
     Forward { frame: Bytes, client: ForwardedClient, timeout: Duration, reply: OneshotSender<Option<Bytes>> },
+    /// Asks every voter for its configs and its metrics.
+    DescribeControllers { reply: OneshotSender<Vec<DescribedController>> },
     /// Creates those of the named topics that do not exist, and responds with an error code for each name. Internal
     /// topics are created in the broker's name, and the others in that of `requester`.
     AutoCreateTopics {

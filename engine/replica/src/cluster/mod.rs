@@ -11,6 +11,7 @@
 //! | `stores` | Checks the object stores, and reports what limits this broker as a leader. |
 //! | `stalls` | Notices shards and disks that make no progress. |
 //! | `cut_off` | Notices that the broker has lost the cluster, and not only the controllers. |
+//! | `describe_controllers` | Reads the configs and metrics of the controllers for a client. |
 //! | `strays` | Renames, and later deletes, partition directories that are no longer assigned to this broker. |
 //! | `alter_partition`, `object_ack` | Batch the requests of partition leaders. |
 //! | `forward`, `auto_create`, `producer_ids` | Serve the client requests that need the controller. |
@@ -26,6 +27,7 @@ mod auto_create;
 mod context;
 mod controller_client;
 mod cut_off;
+mod describe_controllers;
 mod error;
 mod forward;
 mod lifecycle;
@@ -199,6 +201,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
             ControlMessage::Forward { frame, client, timeout, reply } => {
                 forward::start(context.clone(), frame, client, timeout, reply)
             }
+            ControlMessage::DescribeControllers { reply } => describe_controllers::start(context.clone(), reply),
             ControlMessage::AutoCreateTopics { names, requester, reply } => {
                 let config = context.config.clone();
                 topic_creator.submit(names.into_iter().map(move |it| creatable_topic(&it, &config)), requester, reply)

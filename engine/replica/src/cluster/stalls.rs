@@ -80,8 +80,10 @@ async fn watch_shard(
         sleep(CHECK_INTERVAL).await;
         let unfenced_at = lifecycle.unfenced_at();
         let cut_off = cut_off.current();
+        let is_heartbeat_failing = lifecycle.is_heartbeat_failing();
+        let check = |reply| ClusterUpdate::CheckProgress { unfenced_at, is_heartbeat_failing, cut_off, reply };
         // A shard closes its mailbox only when the process is exiting.
-        if shard.request(|reply| ClusterUpdate::CheckProgress { unfenced_at, cut_off, reply }).await != Some(false) {
+        if shard.request(check).await != Some(false) {
             stall_time.set(Duration::ZERO);
         }
     }

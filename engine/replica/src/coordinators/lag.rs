@@ -11,21 +11,23 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{maybe_yield, now, sleep};
-use sakia_metrics::{Description, Gauges, LABEL_BYTES_MAX, Unit, declare_metrics, label_value, metric};
+use sakia_metrics::{Description, Gauges, Unit, declare_metrics, distinct_label_value, metric};
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::describe_lag::OffsetLag;
 
 use super::group::GroupRuntime;
 use super::lag_client::{LagClient, Position, offsets_behind};
+use super::lag_rates::CommitRates;
 use super::step::OperationCost;
 use crate::metrics::{summed_over_shards, to_gauge_value};
 use crate::pacing::pace;
 use crate::partition::lag::UNDATED_OFFSETS_MAX;
 
-/// The names of all lag metrics begin with this.
-pub const LAG_METRICS_PREFIX: &str = "sakia_group_lag_";
+/// How often the committed offsets are read, which involves no leader.
+const READ_INTERVAL: Duration = Duration::from_secs(10);
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The leaders are asked after this many reads.
+const READS_PER_SAMPLE: u64 = 3;
 
 /// The number of pairs of a group and a topic that a shard publishes. It omits those that are the least behind.
 pub const LAG_SERIES_MAX: usize = 1_000;
@@ -51,6 +53,11 @@ declare_metrics! {
         offsets: Gauges = per_group_and_topic("sakia_group_lag_offsets"),
         /// The age of the oldest record of the topic that the group has not committed, by the record's timestamp.
         age: Gauges = per_group_and_topic("sakia_group_lag_seconds").unit(Unit::Thousandth),
+        /// Offsets in the topic's partitions in which the group has committed nothing. They are not part of
+        /// `sakia_group_lag_offsets`, because `auto.offset.reset` decides whether the group will consume them.
+        uncommitted: Gauges = per_group_and_topic("sakia_group_lag_uncommitted_offsets"),
+        /// Offsets by which the group has advanced per second in the last 30 seconds, by its commits.
+        consume_rate: Gauges = per_group_and_topic("sakia_group_lag_consumed_offsets_per_second").unit(Unit::Thousandth),
         /// Pairs of a group and a topic that have no lag series, because 1,000 others on their shard are further
         /// behind, or because the shard has more than 50,000 committed offsets.
         omitted: Gauges = summed_over_shards("sakia_group_lag_omitted_series"),
@@ -58,14 +65,28 @@ declare_metrics! {
 }
 
 /// A group ID and a topic name.
-type GroupTopic = [String; 2];
+pub(super) type GroupTopic = [String; 2];
 
 /// The offsets that a group has committed in one topic.
-struct TopicOffsets {
+pub(super) struct TopicOffsets {
     names: GroupTopic,
-    partitions: Vec<(PartitionIndex, i64)>,
+    pub(super) partitions: Vec<(PartitionIndex, i64)>,
     /// The records above these offsets that a share group has completed.
-    completed: i64,
+    pub(super) completed: i64,
+}
+
+/// The numbers of offsets in the logs of a topic. Those in which all groups have an offset count as empty.
+struct LogSizes {
+    by_partition: Vec<i64>,
+    total: i64,
+}
+
+impl LogSizes {
+    /// Returns the number of offsets in the partitions that `offsets` lacks.
+    fn outside(&self, offsets: &TopicOffsets) -> i64 {
+        let inside = offsets.partitions.iter().filter_map(|(partition, _)| self.by_partition.get(partition.index()));
+        self.total - inside.sum::<i64>()
+    }
 }
 
 /// The order is that of urgency: by age, and then by the number of offsets.
@@ -86,7 +107,7 @@ impl Lag {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 struct Sample {
     lag: Lag,
-    /// If it is false, the age is only the time for which the monitor has seen the record wait.
+    /// If it is false, the age is only a lower bound, such as the time for which the monitor has seen the record wait.
     is_age_known: bool,
     /// Whether retention has deleted the record at the position.
     is_deleted: bool,
@@ -114,8 +135,8 @@ impl Sample {
         let offsets = offsets_behind(committed, described);
         let (age_ms, is_age_known) = if offsets == 0 {
             (0, true)
-        } else if described.lag_ms < 0 {
-            (self.extrapolate(elapsed_ms).lag.age_ms, self.is_age_known && self.lag.age_ms > 0)
+        } else if described.lag_ms < 0 || described.is_lag_ms_lower_bound {
+            (self.extrapolate(elapsed_ms).lag.age_ms.max(described.lag_ms), self.is_age_known && self.lag.age_ms > 0)
         } else if self.is_age_known {
             (described.lag_ms.min(self.lag.age_ms.saturating_add(elapsed_ms)), true)
         } else {
@@ -158,7 +179,8 @@ pub struct GroupLagMonitor {
     /// The time of `samples`, by the monotonic clock.
     sampled_at_ms: i64,
     /// At most [`LAG_SERIES_MAX`] entries.
-    published: BTreeMap<GroupTopic, Lag>,
+    published: BTreeSet<GroupTopic>,
+    rates: CommitRates,
 }
 
 impl GroupLagMonitor {
@@ -166,20 +188,26 @@ impl GroupLagMonitor {
         Self {
             groups,
             leaders,
+            rates: CommitRates::new(metrics.consume_rate.clone()),
             metrics,
             samples: BTreeMap::new(),
             high_watermarks: BTreeMap::new(),
             sampled_at_ms: 0,
-            published: BTreeMap::new(),
+            published: BTreeSet::new(),
         }
     }
 
     pub async fn run(mut self) {
-        loop {
-            sleep(SAMPLE_INTERVAL).await;
+        for reads in 1.. {
+            sleep(READ_INTERVAL).await;
             let (topics, unsampled) = self.committed_offsets().await;
-            self.sample(&topics).await;
-            self.publish(topics, unsampled).await;
+            let labelled = topics.iter().map(|(_, offsets)| (offsets.labels(), offsets));
+            let has_space = topics.len() <= LAG_SERIES_MAX;
+            self.rates.update(labelled, |names| has_space || self.published.contains(names)).await;
+            if reads % READS_PER_SAMPLE == 0 {
+                self.sample(&topics).await;
+                self.publish(topics, unsampled).await;
+            }
         }
     }
 
@@ -266,31 +294,87 @@ impl GroupLagMonitor {
         if self.samples.get(&position).is_some_and(Sample::is_dated) { (position.0, i64::MAX) } else { position }
     }
 
+    fn partition_count(&self, topic_id: &TopicId) -> usize {
+        self.groups.replicas.with_image(|image| image.topic(topic_id).map_or(0, |topic| topic.partitions.len()))
+    }
+
+    /// Returns the sizes of the partitions in which a group lacks an offset, by topic. A topic is missing if a leader
+    /// does not respond, or beyond a total of [`SAMPLED_OFFSETS_MAX`] partitions.
+    async fn query_log_sizes(&self, topics: &[(TopicId, TopicOffsets)]) -> BTreeMap<TopicId, LogSizes> {
+        // The number of groups with gaps in each topic, and how many of them have an offset in each partition.
+        let mut commits: BTreeMap<TopicId, (usize, Vec<usize>)> = BTreeMap::new();
+        let mut budget = SAMPLED_OFFSETS_MAX;
+        for (position, (topic_id, offsets)) in topics.iter().enumerate() {
+            pace(position).await;
+            let count = self.partition_count(topic_id);
+            if offsets.partitions.len() < count && (count <= budget || commits.contains_key(topic_id)) {
+                let (groups, by_partition) = commits.entry(*topic_id).or_insert_with(|| {
+                    budget -= count;
+                    (0, vec![0; count])
+                });
+                *groups += 1;
+                for (partition, _) in &offsets.partitions {
+                    by_partition.get_mut(partition.index()).into_iter().for_each(|commits| *commits += 1);
+                }
+            }
+        }
+        let gaps = |(topic_id, (groups, by_partition)): (TopicId, (usize, Vec<usize>))| {
+            let end = |partition| (TopicIdPartition { topic_id, partition: PartitionIndex::new(partition) }, i64::MAX);
+            (topic_id, (0..).zip(by_partition).map(|(index, commits)| (commits < groups).then(|| end(index))).collect())
+        };
+        let ends: BTreeMap<TopicId, Vec<Option<Position>>> = commits.into_iter().map(gaps).collect();
+        let responses = self.leaders.query(ends.values().flatten().flatten().copied()).await;
+        let mut sizes = BTreeMap::new();
+        for (topic_id, ends) in ends {
+            let by_partition =
+                ends.iter().map(|end| end.map_or(Some(0), |end| Some(offsets_behind(0, responses.get(&end)?))));
+            if let Some(by_partition) = by_partition.collect::<Option<Vec<i64>>>() {
+                sizes.insert(topic_id, LogSizes { total: by_partition.iter().sum(), by_partition });
+            }
+            maybe_yield().await;
+        }
+        sizes
+    }
+
     /// Replaces the published series with those of the `topics` that are furthest behind.
     async fn publish(&mut self, topics: Vec<(TopicId, TopicOffsets)>, mut omitted: usize) {
+        let log_sizes = self.query_log_sizes(&topics).await;
         let mut worst = BTreeSet::new();
         for (topic_id, offsets) in topics {
             let total = Lag::total(offsets.positions(topic_id).filter_map(|it| Some(self.samples.get(&it)?.lag)));
             let total = total.map(|lag| Lag { offsets: lag.offsets.saturating_sub(offsets.completed).max(0), ..lag });
-            let [group, topic] = offsets.names;
-            worst.extend(total.map(|lag| (lag, [group_label(&group), topic])));
+            let uncommitted = if offsets.partitions.len() < self.partition_count(&topic_id) {
+                log_sizes.get(&topic_id).map(|sizes| sizes.outside(&offsets))
+            } else {
+                Some(0)
+            };
+            let mut samples = offsets.positions(topic_id).filter_map(|position| self.samples.get(&position));
+            let lacks_age = samples.any(|sample| !sample.is_age_known && sample.lag.offsets > UNDATED_OFFSETS_MAX);
+            worst.extend(total.map(|lag| (lag, lag.age_ms > 0 || !lacks_age, uncommitted, offsets.labels())));
             if worst.len() > LAG_SERIES_MAX {
                 worst.pop_first();
                 omitted += 1;
             }
             maybe_yield().await;
         }
-        let current = worst.into_iter().map(|(lag, names)| (names, lag)).collect();
+        let current = worst.iter().map(|(.., names)| names.clone()).collect();
         let previous = std::mem::replace(&mut self.published, current);
-        for names in previous.keys().filter(|names| !self.published.contains_key(*names)) {
+        for names in previous.difference(&self.published) {
             self.metrics.offsets.remove(&labels(names));
             self.metrics.age.remove(&labels(names));
+            self.metrics.uncommitted.remove(&labels(names));
             maybe_yield().await;
         }
         // No handles are kept, because the previous shard of a coordinator that has moved removes the same series.
-        for (names, lag) in &self.published {
+        for (lag, has_age, uncommitted, names) in &worst {
             self.metrics.offsets.with(&labels(names)).set(lag.offsets);
-            self.metrics.age.with(&labels(names)).set(lag.age_ms);
+            let age_ms = has_age.then_some(lag.age_ms);
+            for (gauges, value) in [(&self.metrics.age, age_ms), (&self.metrics.uncommitted, *uncommitted)] {
+                match value {
+                    Some(value) => gauges.with(&labels(names)).set(value),
+                    None => gauges.remove(&labels(names)),
+                }
+            }
             maybe_yield().await;
         }
         self.metrics.omitted.with(&[&self.groups.replicas.id.index().to_string()]).set(to_gauge_value(omitted));
@@ -298,26 +382,22 @@ impl GroupLagMonitor {
 }
 
 impl TopicOffsets {
+    fn labels(&self) -> GroupTopic {
+        let [group, topic] = &self.names;
+        [distinct_label_value(group), topic.clone()]
+    }
+
     fn positions(&self, topic_id: TopicId) -> impl Iterator<Item = Position> {
         self.partitions.iter().map(move |&(partition, offset)| (TopicIdPartition { topic_id, partition }, offset))
     }
 }
 
-fn labels(names: &GroupTopic) -> [&str; 2] {
+pub(super) fn labels(names: &GroupTopic) -> [&str; 2] {
     names.each_ref().map(String::as_str)
 }
 
 fn positions_of(topics: &[(TopicId, TopicOffsets)]) -> impl Iterator<Item = Position> {
     topics.iter().flat_map(|(topic_id, offsets)| offsets.positions(*topic_id))
-}
-
-/// An ID that is too long for a label ends in a hash of the whole ID, so that each group has its own series.
-fn group_label(group: &str) -> String {
-    if group.len() <= LABEL_BYTES_MAX {
-        return label_value(Some(group.as_bytes())).into_owned();
-    }
-    let suffix = format!("~{:08x}", crc32c::crc32c(group.as_bytes()));
-    format!("{}{suffix}", &group[..group.floor_char_boundary(LABEL_BYTES_MAX - suffix.len())])
 }
 
 /// The committed offsets in one partition of the offsets topic.
@@ -366,7 +446,12 @@ mod tests {
 
     /// Returns the sample after `previous` in a log with the offsets 40 to 99.
     fn next(previous: Sample, committed: i64, lag_ms: i64) -> Sample {
-        previous.update(committed, &OffsetLag { high_watermark: 100, log_start_offset: 40, lag_ms }, INTERVAL_MS, None)
+        previous.update(
+            committed,
+            &OffsetLag { high_watermark: 100, log_start_offset: 40, lag_ms, ..Default::default() },
+            INTERVAL_MS,
+            None,
+        )
     }
 
     #[test]
@@ -396,7 +481,7 @@ mod tests {
         for (high_watermark, now_ms) in [(50, 0), (60, 10), (60, 20), (100, 30)] {
             history.record(high_watermark, now_ms);
         }
-        let described = OffsetLag { high_watermark: 100, log_start_offset: 0, lag_ms: HOUR_MS };
+        let described = OffsetLag { high_watermark: 100, log_start_offset: 0, lag_ms: HOUR_MS, ..Default::default() };
         let age = |offset| Sample::default().update(offset, &described, 10, history.since_append_ms(offset, 30));
         assert_eq!([49, 50, 60, 99].map(|offset| age(offset).lag.age_ms), [HOUR_MS, 30, 10, 10]);
         assert_eq!(next(age(60), 60, HOUR_MS).lag.age_ms, 10 + INTERVAL_MS);
@@ -419,13 +504,5 @@ mod tests {
             (snapshot.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>(), snapshot.omitted)
         });
         assert_eq!(counts, [(0, 3), (1, 2), (1, 2), (3, 1), (4, 0)]);
-    }
-
-    #[test]
-    fn long_group_ids_have_distinct_labels() {
-        let prefix = "é".repeat(LABEL_BYTES_MAX / 2);
-        let [first, second] = ["1", "2"].map(|suffix| group_label(&format!("{prefix}{suffix}")));
-        assert!(first != second && first.len() <= LABEL_BYTES_MAX, "{first}");
-        assert_eq!(group_label(&prefix), prefix);
     }
 }

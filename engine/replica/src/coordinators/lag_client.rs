@@ -91,7 +91,7 @@ async fn query_leader(
     let mut positions = positions.into_iter();
     while positions.len() > 0 {
         let chunk: Vec<_> = positions.by_ref().take(OFFSETS_PER_REQUEST).collect();
-        let request = DescribeLagRequest { offsets: chunk.iter().map(to_wire).collect() };
+        let request = DescribeLagRequest { offsets: chunk.iter().map(to_wire).collect(), include_rates: false };
         let response = match client.call(&request, 0, REQUEST_TIMEOUT).await {
             Ok(response) => response,
             Err(error) => {

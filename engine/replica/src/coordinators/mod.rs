@@ -9,6 +9,7 @@
 pub mod group;
 pub mod lag;
 pub mod lag_client;
+mod lag_rates;
 mod loading;
 pub mod metrics;
 mod runtime;

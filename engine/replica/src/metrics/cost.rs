@@ -32,8 +32,14 @@ declare_metrics! {
         received_bytes: Counters = metric("sakia_wal_store_received_bytes_total").labels(&["purpose"]),
         /// The bytes of replica fetches and of lag queries exchanged with brokers in other zones, excluding records.
         pub control_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Control),
-        /// The record bytes sent to followers in other zones.
-        pub record_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Records),
+        /// The record bytes sent to followers in other zones, and to new replicas there.
+        record_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Records),
+        new_replica_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::NewReplicas),
+        /// The GET requests with the purpose `follower` that have read objects for new replicas. They are priced under
+        /// the cause `fill`.
+        pub fill_gets: Counter = metric("sakia_wal_fill_get_requests_total"),
+        /// The bytes that those requests have downloaded.
+        pub fill_received_bytes: Counter = metric("sakia_wal_fill_received_bytes_total"),
         /// The bytes exchanged with producers in other zones.
         pub produce_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Produce),
         /// The bytes exchanged with consumers in other zones.
@@ -118,6 +124,7 @@ impl CostMetrics {
         Usage {
             control_bytes: self.control_bytes.value(),
             record_bytes: self.record_bytes.value(),
+            new_replica_bytes: self.new_replica_bytes.value(),
             produce_bytes: self.produce_bytes.value(),
             fetch_bytes: self.fetch_bytes.value(),
             ..Usage::default()

@@ -37,7 +37,7 @@ declare_metrics! {
         replication_control_bytes_out: Counter = metric("sakia_replication_control_bytes_out_total"),
         /// Bytes of record batches that followers and read replicas of this leader have confirmed reading from the
         /// remote WAL, before WAL compression. The replica is in the `same` zone, in an `other` one, or its zone is
-        /// `unknown` because either broker has no `broker.rack`.
+        /// `unknown` because either broker has no `broker.rack`. New replicas are not counted.
         wal_replicated_bytes: Counters = metric("sakia_wal_replicated_bytes_total").labels(&["zone"]),
         /// Bytes exchanged with followers and clients in other zones.
         cross_zone_bytes: Counters = metric("sakia_cross_zone_bytes_total").labels(&["cause"]),

@@ -1,7 +1,8 @@
 //! Finds the age of the first record at or after an offset, which is a consumer's lag in time.
 //!
-//! It never reads from a bucket. A busy partition has a time index that is dense enough, and tiered records are dated
-//! by their segment's metadata. Otherwise one batch is read from the local log, and its timestamp is cached.
+//! It never reads from a bucket, so tiered records are dated by their segment's metadata. Any other record is read from
+//! the local log, and its timestamp is cached. Batch headers and the time index have only the largest timestamps, which
+//! can be hours later than that of the record, so they give a lower bound of the age if no read is possible.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -11,14 +12,7 @@ use sakia_protocol::ids::Offset;
 use sakia_protocol::messages::describe_lag::OffsetLag;
 
 use super::Partition;
-
-/// The time index is used if its error is at most [`INDEX_ERROR_MS`], or the age divided by [`INDEX_ERROR_DIVISOR`].
-const INDEX_ERROR_MS: i64 = 1_000;
-const INDEX_ERROR_DIVISOR: i64 = 20;
-
-/// This many offsets at the end of the local log are read rather than dated by the time index. They may all be
-/// transaction markers, which some consumers never commit, and whose age would rise forever.
-const TRAILING_MARKERS_MAX: i64 = 8;
+use super::remote_reader::TimestampEstimate;
 
 /// This many offsets at the end of a log get no age if they cannot be read. A transaction leaves one marker there.
 pub(crate) const UNDATED_OFFSETS_MAX: i64 = 1;
@@ -64,43 +58,52 @@ pub(crate) async fn describe_lag(partition: &Partition, offset: i64, reads_until
     let high_watermark = partition.high_watermark();
     let log_start = partition.log().log_start_offset();
     let from = Offset::from_wire(offset).map_or(log_start, |offset| offset.max(log_start));
-    let lag_ms = age_ms(partition, from, high_watermark, reads_until).await;
-    OffsetLag { high_watermark: high_watermark.get(), log_start_offset: log_start.get(), lag_ms: lag_ms.unwrap_or(-1) }
+    let age_of = |timestamp_ms: i64| (timestamp_ms >= 0).then(|| wall_clock_ms().saturating_sub(timestamp_ms).max(0));
+    let offsets = high_watermark.get() - from.get();
+    let mut is_lag_ms_lower_bound = false;
+    let log = partition.log();
+    let is_local = from >= log.local_log_start_offset();
+    let lag_ms = if offsets <= 0 {
+        Some(0)
+    } else if is_local && let Some(read) = read_timestamp(partition, from, high_watermark, reads_until).await {
+        read.timestamp_ms.map_or(Some(0), age_of)
+    } else if offsets <= UNDATED_OFFSETS_MAX {
+        None
+    } else {
+        // The log may have changed during the read.
+        let estimate = if from >= log.local_log_start_offset() {
+            log.timestamp_bound(from).map(|timestamp_ms| TimestampEstimate { timestamp_ms, is_upper_bound: true })
+        } else {
+            partition.remote_log().estimate_timestamp(from)
+        };
+        is_lag_ms_lower_bound = estimate.as_ref().is_some_and(|estimate| estimate.is_upper_bound);
+        estimate.and_then(|estimate| age_of(estimate.timestamp_ms))
+    };
+    OffsetLag {
+        high_watermark: high_watermark.get(),
+        log_start_offset: log_start.get(),
+        lag_ms: lag_ms.unwrap_or(-1),
+        is_lag_ms_lower_bound,
+        records_in_rate: partition.replica().throughput.produced_records_rate().unwrap_or(-1.0),
+    }
 }
 
-/// Returns the age of the first record in `from..below`, zero if there is none, or `None` if it is unknown.
-async fn age_ms(partition: &Partition, from: Offset, below: Offset, reads_until: Instant) -> Option<i64> {
-    if from >= below {
-        return Some(0);
-    }
-    let log = partition.log();
-    let age_of = |timestamp_ms: i64| (timestamp_ms >= 0).then(|| wall_clock_ms().saturating_sub(timestamp_ms).max(0));
-    let offsets = below.get() - from.get();
-    if from < log.local_log_start_offset() {
-        if offsets <= UNDATED_OFFSETS_MAX {
-            return None;
-        }
-        return age_of(partition.remote_log().estimate_timestamp(from)?);
-    }
-    if offsets > TRAILING_MARKERS_MAX
-        && let Some((before_ms, after_ms)) = log.timestamps_around(from)
-        && let Some(age_ms) = age_of(after_ms)
-        && after_ms - before_ms <= INDEX_ERROR_MS.max(age_ms / INDEX_ERROR_DIVISOR)
-    {
-        return Some(age_ms);
-    }
+/// Looks up the first record in `from..below` of the local log. Returns `None` if that fails, or there is no time left.
+async fn read_timestamp(
+    partition: &Partition,
+    from: Offset,
+    below: Offset,
+    reads_until: Instant,
+) -> Option<CachedTimestamp> {
     let cached = partition.leader()?.timestamps.get(from, below);
-    let timestamp_ms = match cached {
-        Some(cached) => cached.timestamp_ms,
-        None if now() >= reads_until => return None,
-        None => {
-            let generation = partition.generation();
-            let timestamp_ms = timeout(READ_TIMEOUT, log.timestamp_at(from, below)).await.ok()?.ok()?;
-            if partition.generation() == generation {
-                partition.leader()?.timestamps.insert(CachedTimestamp { from, below, timestamp_ms });
-            }
-            timestamp_ms
-        }
-    };
-    timestamp_ms.map_or(Some(0), age_of)
+    if cached.is_some() || now() >= reads_until {
+        return cached;
+    }
+    let generation = partition.generation();
+    let timestamp_ms = timeout(READ_TIMEOUT, partition.log().timestamp_at(from, below)).await.ok()?.ok()?;
+    let read = CachedTimestamp { from, below, timestamp_ms };
+    if partition.generation() == generation {
+        partition.leader()?.timestamps.insert(read);
+    }
+    Some(read)
 }

@@ -120,7 +120,7 @@ pub trait RemoteReader {
     ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>>;
 
     /// Estimates the timestamp (ms) of the record at `offset` from the segment metadata alone.
-    fn estimate_timestamp(&self, replica: &LocalReplica, offset: Offset) -> Option<i64>;
+    fn estimate_timestamp(&self, replica: &LocalReplica, offset: Offset) -> Option<TimestampEstimate>;
 
     /// Returns the state for a log that starts at `log_start` and whose local segments are to start at `local_start`.
     fn aux_state(&self, replica: &LocalReplica, log_start: Offset, local_start: Offset) -> RemoteAuxState;
@@ -132,6 +132,14 @@ pub trait RemoteReader {
         replica: &'a LocalReplica,
         end: Offset,
     ) -> Pin<Box<dyn Future<Output = Option<Bytes>> + 'a>>;
+}
+
+/// The timestamp of a tiered record, as far as the metadata of the segments reveals it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TimestampEstimate {
+    pub timestamp_ms: i64,
+    /// Whether it is only the largest timestamp of the record's segment, so that the record may be much older.
+    pub is_upper_bound: bool,
 }
 
 /// The part of one replica's log that is in tiered storage. On a broker without tiered storage, it is empty.
@@ -175,7 +183,7 @@ impl<'a> RemoteLog<'a> {
         reader.is_metadata_loaded(self.replica).then(|| reader.remote_bytes(self.replica))
     }
 
-    pub(super) fn estimate_timestamp(&self, offset: Offset) -> Option<i64> {
+    pub(super) fn estimate_timestamp(&self, offset: Offset) -> Option<TimestampEstimate> {
         self.reader()?.estimate_timestamp(self.replica, offset)
     }
 

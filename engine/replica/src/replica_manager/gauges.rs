@@ -10,7 +10,7 @@ use std::time::Duration;
 use sakia_config::MirrorState;
 use sakia_io::{Instant, now, wall_clock_ms, yield_to_io};
 use sakia_metadata::image::WAL_RECOVERY_GRACE_PERIOD;
-use sakia_protocol::ids::{Offset, PartitionIndex, TopicId, TopicIdPartition};
+use sakia_protocol::ids::{Offset, TopicId, TopicIdPartition};
 
 use super::registry::PartitionRegistry;
 use super::{PARTITIONS_PER_YIELD, ReplicaListener};
@@ -113,7 +113,8 @@ struct GaugeState {
     /// The partitions that may have changed since they were last published.
     stale: BTreeSet<TopicIdPartition>,
     partitions: BTreeMap<TopicIdPartition, Totals>,
-    topics: BTreeMap<TopicId, Totals>,
+    /// The changes that the sums of each topic, which all shards share, do not include yet.
+    topic_changes: BTreeMap<TopicId, Totals>,
     shard: Totals,
     /// The lag of each replica that has one.
     lags: BTreeMap<TopicIdPartition, i64>,
@@ -126,7 +127,7 @@ struct GaugeState {
 impl GaugeState {
     fn set(&mut self, key: TopicIdPartition, totals: Totals, lag: i64) {
         let old = self.partitions.insert(key, totals).unwrap_or_default();
-        self.topics.entry(key.topic_id).or_default().replace(old, totals);
+        self.topic_changes.entry(key.topic_id).or_default().replace(old, totals);
         self.shard.replace(old, totals);
         if lag > 0 {
             self.lags.insert(key, lag);
@@ -135,7 +136,6 @@ impl GaugeState {
         }
     }
 
-    /// Removes a partition, and its topic if it was the last one on this shard.
     fn remove(&mut self, key: TopicIdPartition) {
         self.set(key, Totals::default(), 0);
         self.partitions.remove(&key);
@@ -143,10 +143,6 @@ impl GaugeState {
         self.open_transactions.remove(&key);
         self.mirrored.remove(&key);
         self.recovering.remove(&key);
-        let first = TopicIdPartition { partition: PartitionIndex::new(0), ..key };
-        if self.partitions.range(first..).next().is_none_or(|(next, _)| next.topic_id != key.topic_id) {
-            self.topics.remove(&key.topic_id);
-        }
     }
 }
 
@@ -266,20 +262,18 @@ impl ShardGauges {
         }
     }
 
-    /// Publishes the sums of a partition's topic, or removes their series if the shard has none of its partitions left.
+    /// Adds the shard's changes to the sums of a partition's topic.
     fn publish_topic(&self, partition: &Partition) {
-        if self.context.config.partition_metrics_enabled {
-            return;
+        let change = self.state.borrow_mut().topic_changes.remove(&partition.key().topic_id);
+        if let Some(change) = change.filter(|_| !self.context.config.partition_metrics_enabled) {
+            self.context.metrics.replication.per_partition.add_to_topic(partition.topic(), change.bytes, change.leader);
         }
-        let gauges = &self.context.metrics.replication.per_partition;
-        let label = format!("shard-{}", self.context.shard_id.index());
-        match self.state.borrow().topics.get(&partition.key().topic_id) {
-            Some(totals) => {
-                gauges.set_bytes(partition.topic(), &label, totals.bytes);
-                gauges.set_leader(partition.topic(), &label, totals.leader);
-            }
-            None => gauges.remove(partition.topic(), &label),
-        }
+    }
+
+    /// Publishes the number of replicas that wait for their log.
+    pub(super) fn publish_opening(&self, count: usize) {
+        let shard = self.context.shard_id.index().to_string();
+        self.context.metrics.replication.opening.with(&[&shard]).set(to_gauge_value(count));
     }
 
     /// Publishes the gauges that change with roles. `unopened` counts the replicas whose logs cannot be opened.
@@ -301,7 +295,7 @@ impl ShardGauges {
 }
 
 impl ReplicaListener for ShardGauges {
-    /// Removes the series of the partition, and those of its topic if it was the last one on this shard.
+    /// Removes the series of the partition, and its part of the sums of its topic.
     fn on_partition_removed(self: Rc<Self>, partition: &Rc<Partition>) {
         self.state.borrow_mut().remove(partition.key());
         let gauges = &self.context.metrics.replication.per_partition;
@@ -324,7 +318,7 @@ fn leader_stats(partition: &Partition) -> LeaderStats {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::Uuid;
+    use sakia_protocol::ids::{PartitionIndex, Uuid};
 
     use super::*;
 
@@ -345,9 +339,9 @@ mod tests {
         state.set(key(1, 0), led(15, 0), 0);
         assert_eq!((state.shard.bytes, state.shard.leaders, state.shard.leader.under_replicated), (75, 3, 2));
         state.remove(key(1, 1));
-        assert_eq!(state.topics[&key(1, 0).topic_id], led(15, 0));
+        assert_eq!(state.topic_changes[&key(1, 0).topic_id], led(15, 0));
         assert!(state.lags.is_empty());
         state.remove(key(1, 0));
-        assert_eq!((state.shard, state.topics.len()), (led(40, 1), 1));
+        assert_eq!((state.shard, state.topic_changes[&key(1, 0).topic_id]), (led(40, 1), Totals::default()));
     }
 }

@@ -430,6 +430,8 @@ impl ReplicaManager {
         let is_closed = |key: &TopicIdPartition| !self.partitions.contains(key);
         let offline = self.logs.locations.offline().into_iter().filter(is_closed).count();
         self.gauges.publish_roles(self.reconcile_queue.count_failed(is_closed) + offline);
+        let is_opening = |key: &TopicIdPartition| is_closed(key) && self.target_role(key).is_assigned();
+        self.gauges.publish_opening(self.reconcile_queue.count_role_changes(is_opening));
     }
 
     /// Returns the number of open partitions, and how many of them were leaders when they were last read.

@@ -128,6 +128,13 @@ impl ReconcileQueue {
         self.failures.borrow().keys().filter(|key| filter(key)).count()
     }
 
+    /// Counts the partitions that match `filter`, are queued or in progress for a role, and have not failed.
+    pub(super) fn count_role_changes(&self, filter: impl Fn(&TopicIdPartition) -> bool) -> usize {
+        let failures = self.failures.borrow();
+        let in_progress = self.in_progress.borrow();
+        self.role_changes.borrow().union(&in_progress).filter(|key| !failures.contains_key(key) && filter(key)).count()
+    }
+
     pub(super) fn record_data_loss(&self, key: TopicIdPartition) {
         self.data_loss.borrow_mut().insert(key);
     }

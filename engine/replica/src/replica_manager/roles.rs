@@ -39,7 +39,8 @@ impl ReplicaManager {
                 let _ = reply.send(());
             }
             ClusterUpdate::PauseAndDrain { reply } => self.transfer_all_leaderships(reply),
-            ClusterUpdate::CheckProgress { unfenced_at, cut_off, reply } => {
+            ClusterUpdate::CheckProgress { unfenced_at, is_heartbeat_failing, cut_off, reply } => {
+                self.context.metadata.is_heartbeat_failing.set(is_heartbeat_failing);
                 if self.context.metadata.set_cut_off(cut_off) {
                     self.partitions().iter().for_each(|partition| partition.replica().on_cut_off_changed());
                 }
@@ -244,8 +245,13 @@ impl ReplicaManager {
     pub async fn run_reconcile_loop(self: Rc<Self>, applied_index: Arc<AtomicI64>) {
         let queue = &self.reconcile_queue;
         let lifecycle = &self.context.lifecycle;
+        let mut was_idle = true;
         loop {
             queue.wait().await;
+            // The periodic update would let a health check pass just after a topic has been created.
+            if was_idle {
+                self.publish_role_gauges();
+            }
             while !lifecycle.is_stopping() {
                 if let Some(key) = queue.start_removal() {
                     self.clone().reconcile(key).await;
@@ -257,11 +263,12 @@ impl ReplicaManager {
                     break;
                 }
             }
+            was_idle = queue.is_idle();
             if lifecycle.is_stopping() {
                 if !queue.has_work_in_progress() {
                     return;
                 }
-            } else if queue.is_idle() {
+            } else if was_idle {
                 let is_reported = !queue.has_data_loss() && !self.failures.has_unreported();
                 if is_reported && let Some(index) = self.metadata().index() {
                     queue.set_caught_up();
@@ -424,7 +431,7 @@ impl ReplicaManager {
         self.placement.owner(key) == self.id && self.target_role(key).is_assigned()
     }
 
-    fn target_role(&self, key: &TopicIdPartition) -> TargetRole {
+    pub(super) fn target_role(&self, key: &TopicIdPartition) -> TargetRole {
         TargetRole::of(key, &self.context)
     }
 }

@@ -42,6 +42,8 @@ pub struct MetadataCache {
     has_object_acks: Cell<bool>,
     /// The latest registration that was reported for lacking the inter-broker listener.
     warned_epoch: Cell<Option<BrokerEpoch>>,
+    /// Whether the broker cannot reach an active controller, so that the image may be stale.
+    pub is_heartbeat_failing: Cell<bool>,
     /// Set while the image is frozen because the broker has lost the cluster.
     cut_off: RefCell<Option<Arc<CutOff>>>,
 }
@@ -57,6 +59,7 @@ impl MetadataCache {
             topic_configs: RefCell::default(),
             has_object_acks: Cell::new(false),
             warned_epoch: Cell::new(None),
+            is_heartbeat_failing: Cell::new(false),
             cut_off: RefCell::default(),
         }
     }

@@ -8,10 +8,13 @@ use sakia_log::{LogMetrics, ReadCacheMetrics};
 use sakia_metrics::{
     Aggregation, Counter, Counters, Description, Gauge, Gauges, LocalCounter, Registry, Series, declare_metrics, metric,
 };
-use sakia_remote::cost::ZoneRelation;
+use sakia_remote::cost::{CostCategory, ZoneRelation};
 
-use crate::metrics::cost::wal_replicated_bytes;
+use crate::metrics::cost::{cross_zone_bytes, wal_replicated_bytes};
 use crate::metrics::{per_topic, purgatory_size, summed_over_shards};
+
+/// The `partition` label of the sums that replace the series of a topic's partitions.
+const ALL_PARTITIONS: &str = "all";
 
 /// The maximum number of series per partition-level metric.
 const PARTITION_SERIES_MAX: usize = 100_000;
@@ -25,6 +28,8 @@ declare_metrics! {
         /// In the order of `ZoneRelation::ALL`.
         wal_replicated_bytes: [Counter; 3] =>
             |registry| ZoneRelation::ALL.map(|zone| wal_replicated_bytes(registry, zone)),
+        direct_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Records),
+        new_replica_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::NewReplicas),
         /// References to WAL slices sent to followers.
         pub references_out: Counter = metric("sakia_references_out_total"),
         /// Fallbacks to direct replication, by reason: the bucket was slow or unavailable (`upload_late`), or the
@@ -106,6 +111,7 @@ impl Drop for TopicSeriesGuard {
         if *count == 0 {
             counts.remove(&self.topic);
             TopicFamilies::new(&self.guards.registry).remove(&[&self.topic]);
+            PartitionGauges::new(&self.guards.registry).remove(&self.topic, ALL_PARTITIONS);
         }
     }
 }
@@ -212,6 +218,8 @@ declare_metrics! {
         uploaded_bytes: LocalCounter = per_topic("sakia_topic_wal_uploaded_bytes_total"),
         /// The topic's part of `sakia_wal_replicated_bytes_total` for replicas in other zones.
         avoided_bytes: LocalCounter = per_topic("sakia_topic_cross_zone_avoided_bytes_total"),
+        /// The topic's part of `sakia_cross_zone_bytes_total` for the cause `records`.
+        direct_bytes: LocalCounter = per_topic("sakia_topic_cross_zone_replicated_bytes_total"),
     }
 }
 
@@ -219,6 +227,8 @@ declare_metrics! {
 pub(crate) struct WalTotals {
     uploaded_bytes: LocalCounter,
     replicated_bytes: [LocalCounter; 3],
+    direct_bytes: LocalCounter,
+    new_replica_bytes: LocalCounter,
 }
 
 impl TopicWalMetrics {
@@ -226,6 +236,16 @@ impl TopicWalMetrics {
     pub(crate) fn record_uploaded(&self, totals: &WalTotals, bytes: u64) {
         self.uploaded_bytes.add(bytes);
         totals.uploaded_bytes.add(bytes);
+    }
+
+    /// Counts record batches that were sent to a replica in another zone. What a new replica copies does not recur.
+    pub(crate) fn record_cross_zone(&self, totals: &WalTotals, bytes: u64, is_new_replica: bool) {
+        if is_new_replica {
+            totals.new_replica_bytes.add(bytes);
+        } else {
+            self.direct_bytes.add(bytes);
+            totals.direct_bytes.add(bytes);
+        }
     }
 
     /// Counts record batches that a replica in `zone` has read from the remote WAL.
@@ -249,6 +269,8 @@ impl ReplicaMetrics {
         WalTotals {
             uploaded_bytes: self.wal_slice_bytes.clone().local(),
             replicated_bytes: self.wal_replicated_bytes.clone().map(Counter::local),
+            direct_bytes: self.direct_bytes.clone().local(),
+            new_replica_bytes: self.new_replica_bytes.clone().local(),
         }
     }
 
@@ -306,6 +328,8 @@ declare_metrics! {
         /// seconds.
         pub offline: Gauges = summed_over_shards("kafka_server_replicamanager_offlinereplicacount")
             .kafka("kafka.server:type=ReplicaManager,name=OfflineReplicaCount"),
+        /// Replicas that wait for their log to be created or opened. Their partitions may not be usable yet.
+        pub opening: Gauges = summed_over_shards("sakia_replicas_opening"),
         /// Number of log directories that have failed. The broker stops when all of them have.
         pub offline_log_dirs: Gauge = metric("kafka_log_logmanager_offlinelogdirectorycount")
             .kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount"),
@@ -332,7 +356,7 @@ declare_metrics! {
         /// Checks of a partition for work that depends on time. A busy partition is checked ten times a second, and an
         /// idle one once a minute.
         pub maintenance_visits: Counter = metric("sakia_partition_maintenance_visits_total"),
-        /// Per partition if `metrics.partitions.enable` is set. Otherwise a subset is reported per topic and shard.
+        /// Per partition if `metrics.partitions.enable` is set. Otherwise a subset is reported per topic.
         pub per_partition: PartitionGauges,
     }
 }
@@ -351,7 +375,7 @@ declare_metrics! {
 
 declare_metrics! {
     pub struct LogGauges in LogFamilies {
-        /// Size of a log in bytes. Summed per topic and shard unless `metrics.partitions.enable` is set.
+        /// Size of a log in bytes. Summed per topic unless `metrics.partitions.enable` is set.
         pub bytes: Gauge = per_partition("kafka_log_log_size")
             .kafka("kafka.log:type=Log,name=Size,topic=*,partition=*"),
         /// Number of segments in a log.
@@ -371,19 +395,18 @@ declare_metrics! {
 
 declare_metrics! {
     struct LeaderGauges in LeaderFamilies {
-        /// Assigned replicas of a leader partition. Summed per topic and shard unless `metrics.partitions.enable` is
-        /// set.
+        /// Assigned replicas of a leader partition. Summed per topic unless `metrics.partitions.enable` is set.
         replicas: Gauge = per_partition("kafka_cluster_partition_replicascount")
             .kafka("kafka.cluster:type=Partition,name=ReplicasCount,topic=*,partition=*"),
-        /// 1 if a leader partition has exactly as many in-sync replicas as acks=all requires. Summed per topic and
-        /// shard unless `metrics.partitions.enable` is set.
+        /// 1 if a leader partition has exactly as many in-sync replicas as acks=all requires. Summed per topic
+        /// unless `metrics.partitions.enable` is set.
         at_min_isr: Gauge = per_partition("kafka_cluster_partition_atminisr")
             .kafka("kafka.cluster:type=Partition,name=AtMinIsr,topic=*,partition=*"),
-        /// 1 if a leader partition has too few in-sync replicas for acks=all. Summed per topic and shard unless
+        /// 1 if a leader partition has too few in-sync replicas for acks=all. Summed per topic unless
         /// `metrics.partitions.enable` is set.
         under_min_isr: Gauge = per_partition("kafka_cluster_partition_underminisr")
             .kafka("kafka.cluster:type=Partition,name=UnderMinIsr,topic=*,partition=*"),
-        /// 1 if a leader partition's ISR is smaller than its replica set. Summed per topic and shard unless
+        /// 1 if a leader partition's ISR is smaller than its replica set. Summed per topic unless
         /// `metrics.partitions.enable` is set.
         under_replicated: Gauge = per_partition("kafka_cluster_partition_underreplicated")
             .kafka("kafka.cluster:type=Partition,name=UnderReplicated,topic=*,partition=*"),
@@ -418,18 +441,23 @@ impl PartitionGauges {
         self.log.with(&[topic, partition])
     }
 
-    /// Sets the leader gauges of one partition, or of several partitions of a topic together.
-    pub fn set_leader(&self, topic: &str, partitions: &str, stats: LeaderStats) {
-        let gauges = self.leader.with(&[topic, partitions]);
+    pub fn set_leader(&self, topic: &str, partition: &str, stats: LeaderStats) {
+        let gauges = self.leader.with(&[topic, partition]);
         gauges.replicas.set(stats.replicas);
         gauges.at_min_isr.set(stats.at_min_isr);
         gauges.under_min_isr.set(stats.under_min_isr);
         gauges.under_replicated.set(stats.under_replicated);
     }
 
-    /// Sets the total size of several partitions of a topic.
-    pub fn set_bytes(&self, topic: &str, partitions: &str, bytes: i64) {
-        self.log.bytes.with(&[topic, partitions]).set(bytes);
+    /// Adds a change to the sums of a topic, to which all shards contribute. The caller must have a replica of the
+    /// topic, because the sums are removed with the topic's last [`TopicSeriesGuard`].
+    pub fn add_to_topic(&self, topic: &str, bytes: i64, stats: LeaderStats) {
+        self.log.bytes.with(&[topic, ALL_PARTITIONS]).add(bytes);
+        let gauges = self.leader.with(&[topic, ALL_PARTITIONS]);
+        gauges.replicas.add(stats.replicas);
+        gauges.at_min_isr.add(stats.at_min_isr);
+        gauges.under_min_isr.add(stats.under_min_isr);
+        gauges.under_replicated.add(stats.under_replicated);
     }
 
     /// Removes all series with these labels.
@@ -450,18 +478,19 @@ mod tests {
     }
 
     #[test]
-    fn removed_topic_leaves_no_series() {
+    fn shards_share_the_series_of_a_topic_until_its_last_replica_is_removed() {
         let registry = Registry::new();
+        let guards = TopicGuards::new(&registry);
         let partitions = PartitionGauges::new(&registry);
-        let mut leader = LeaderStats { replicas: 3, at_min_isr: 1, under_min_isr: 0, under_replicated: 1 };
-        let added = LeaderStats { replicas: 3, at_min_isr: 0, under_min_isr: 1, under_replicated: 1 };
-        leader.replace(LeaderStats::default(), added);
-        partitions.set_leader("orders", "shard-0", leader);
-        let labels = "{topic=\"orders\",partition=\"shard-0\"}";
+        let shards = [guards.guard("orders"), guards.guard("orders")];
+        let leader = LeaderStats { replicas: 3, at_min_isr: 1, under_min_isr: 0, under_replicated: 1 };
+        partitions.add_to_topic("orders", 10, leader);
+        partitions.add_to_topic("orders", 5, LeaderStats { at_min_isr: 0, under_min_isr: 1, ..leader });
+        let labels = "{topic=\"orders\",partition=\"all\"}";
         let expected = [("atminisr", 1), ("replicascount", 6), ("underminisr", 1), ("underreplicated", 2)]
             .map(|(name, value)| format!("kafka_cluster_partition_{name}{labels} {value}"));
-        assert_eq!(scrape(&registry), expected);
-        partitions.remove("orders", "shard-0");
+        assert_eq!(scrape(&registry), [&expected[..], &[format!("kafka_log_log_size{labels} 15")]].concat());
+        drop(shards);
         assert!(scrape(&registry).is_empty());
     }
 }

@@ -95,10 +95,10 @@ fn escape_name(name: &str) -> String {
     name.replace('=', "=3D").replace(',', "=2C")
 }
 
-/// Decodes a `saslname`. Like Kafka, this function accepts only ASCII.
+/// Decodes a `saslname`. Kafka accepts only ASCII here, although it creates users with any name.
 fn unescape_name(escaped: &str) -> Option<String> {
     let is_valid = !escaped.is_empty()
-        && escaped.bytes().all(|byte| matches!(byte, 0x01..=0x7f) && byte != b',')
+        && !escaped.contains(['\0', ','])
         && escaped.split('=').skip(1).all(|rest| rest.starts_with("2C") || rest.starts_with("3D"));
     is_valid.then(|| escaped.replace("=2C", ",").replace("=3D", "="))
 }

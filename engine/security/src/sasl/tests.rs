@@ -161,7 +161,7 @@ fn scram_server_checks_the_first_message() {
     assert!(matches!(step("n,a=admin,n=user,r=x"), Err(SaslServerError::AuthorizationId { .. })));
     let long = format!("n,,n=user,r={}", "x".repeat(3000));
     let malformed = ["", "y,,n=user,r=x", "p=tls,,n=user,r=x", "n,,m=1,n=user,r=x", "n,,n=us=er,r=x", "n,,n=,r=x"];
-    for message in malformed.into_iter().chain(["n,,n=user,r=", "n,,n=user,r=x,", "n,,n=ü,r=x", long.as_str()]) {
+    for message in malformed.into_iter().chain(["n,,n=user,r=", "n,,n=user,r=x,", "n,,n=a\0b,r=x", long.as_str()]) {
         assert_eq!(step(message), Err(SaslServerError::Malformed), "{message}");
     }
 }

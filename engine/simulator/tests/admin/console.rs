@@ -234,7 +234,12 @@ fn time_lag_is_the_age_of_the_first_unconsumed_record_also_in_a_quiet_topic() {
         let leader = kafka.peer(topic.partitions[0].leader.unwrap()).unwrap();
         for (offset, ages) in cases {
             let offsets = vec![LagOffset { topic_id: topic.id, partition_index: 0, offset }];
-            let lag = leader.call(&DescribeLagRequest { offsets }, 0, SECOND).await.unwrap().lags.remove(0);
+            let lag = leader
+                .call(&DescribeLagRequest { offsets, include_rates: false }, 0, SECOND)
+                .await
+                .unwrap()
+                .lags
+                .remove(0);
             assert!(lag.high_watermark == 4 && ages.contains(&(lag.lag_ms / 1000)), "{offset}: {lag:?}");
         }
     });

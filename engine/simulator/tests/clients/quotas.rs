@@ -273,6 +273,28 @@ fn fetch_rate_matches_the_quota_and_no_session_starves() {
 }
 
 #[test]
+fn no_partition_starves_under_a_quota_whatever_order_a_client_without_a_session_uses() {
+    run(&start(1), async |hosts| {
+        fill_partitions(&hosts, 0..400, 2000).await;
+        set_quota(&hosts, APP, "consumer_byte_rate", Some(BYTE_RATE.into())).await;
+        // librdkafka rotates its partitions by one with each request, and other clients do not.
+        for (partitions, rotation) in [(2, 1), (4, 1), (4, 0)] {
+            let peer = connect(&hosts, "app");
+            let mut offsets = vec![0; partitions];
+            let mut order = Vec::from_iter((0..).take(partitions));
+            let until = now() + 3 * RUN;
+            while now() < until {
+                let wanted = order.iter().map(|&index: &i32| (index, offsets[usize::try_from(index).unwrap()]));
+                consume(peer.call(&fetch_request(TOPIC, wanted), 12, TIMEOUT).await.unwrap(), &mut offsets);
+                order.rotate_left(rotation);
+            }
+            let fair = offsets.iter().sum::<i64>() / i64::try_from(partitions).unwrap();
+            assert!(offsets.iter().all(|offset| *offset > fair / 4), "{offsets:?} with a rotation by {rotation}");
+        }
+    });
+}
+
+#[test]
 fn pipelined_fetches_get_batches_that_exceed_the_quota_at_its_rate() {
     run(&start(1), async |hosts| {
         fill_partitions(&hosts, 0..1, 10_000).await;

@@ -6,19 +6,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::Crash;
 use sakia_io::sleep;
+use sakia_metadata::acl::Permission::Allow;
+use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::list_offsets::EARLIEST_LOCAL;
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 use sakia_protocol::messages::describe_metrics::DescribeMetricsRequest;
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
-use sakia_replica::coordinators::lag::{LAG_METRICS_PREFIX, LAG_SERIES_MAX};
+use sakia_replica::coordinators::lag::LAG_SERIES_MAX;
 
 use crate::harness::SECOND;
 use crate::harness::client::KafkaClient;
 use crate::harness::cluster::{Cluster, ClusterSpec};
 use crate::harness::generator::TIERED_STORAGE_CONFIGS;
 use crate::harness::txn_client::{TRANSACTION_CONFIGS, TxnClient};
-use crate::tests::security::authorization::{AUTHORIZER_CONFIGS, run};
+use crate::tests::security::authorization::{AUTHORIZER_CONFIGS, add_acls, add_users_listener, connect, run};
 use crate::workloads::producer::encode;
 
 const OFFSETS: &str = "sakia_group_lag_offsets";
@@ -206,19 +208,34 @@ fn uncommitted_transaction_marker_has_no_age_in_the_local_log_or_in_tiered_stora
 
 #[test]
 #[ignore = "slow"]
-fn with_an_authorizer_the_lag_is_measured_but_not_served_to_kafka_clients() {
-    let cluster = start(ClusterSpec::default(), &AUTHORIZER_CONFIGS);
+fn with_an_authorizer_a_user_sees_the_lag_only_of_groups_and_topics_that_it_may_describe() {
+    let configs = [AUTHORIZER_CONFIGS.as_slice(), &[("offsets.topic.replication.factor", "1")]].concat();
+    let configs = configs.into_iter().map(|(name, value)| (name, value.to_owned())).collect();
+    let mut cluster = Cluster::new(1, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
+    add_users_listener(&mut cluster.brokers[0]);
+    cluster.start_missing();
     run(&cluster, async |kafka| {
-        kafka.create_topic("orders", 1, 2, &[]).await;
-        send(&kafka, "orders", 3).await;
-        commit(&kafka, "app", "orders", 1).await;
+        for topic in ["orders", "payroll"] {
+            kafka.create_topic(topic, 1, 1, &[]).await;
+            send(&kafka, topic, 3).await;
+        }
+        let on_cluster = |operation| (Allow, operation, ResourceType::Cluster, CLUSTER_NAME);
+        add_acls(&kafka, "broker", &[on_cluster(AclOperation::ClusterAction)]).await;
+        let own = [(ResourceType::Group, "app"), (ResourceType::Group, "pay"), (ResourceType::Topic, "orders")];
+        add_acls(&kafka, "alice", &own.map(|(kind, name)| (Allow, AclOperation::Describe, kind, name))).await;
+        add_acls(&kafka, "alice", &[on_cluster(AclOperation::Describe)]).await;
+        for (group, topic) in [("app", "orders"), ("audit", "orders"), ("pay", "payroll")] {
+            commit(&kafka, group, topic, 1).await;
+        }
     });
     cluster.world.run_for(NEXT_SAMPLE);
-    assert_eq!(series(&cluster, OFFSETS)["app"].1, 2.0);
-    run(&cluster, async |kafka| {
+    assert_eq!(series(&cluster, OFFSETS).len(), 3);
+    run(&cluster, async |_| {
         let request = DescribeMetricsRequest { name_prefixes: None };
-        let response = kafka.coordinator("app").await.unwrap().call(&request, 0, SECOND).await.unwrap();
+        let response = connect("alice").await.call(&request, 0, SECOND).await.unwrap();
         let page = String::from_utf8_lossy(&response.page);
-        assert!(page.contains("sakia_log_dir_free_bytes{") && !page.contains(LAG_METRICS_PREFIX), "{page}");
+        let groups = sakia_metrics::samples(&page).filter(|sample| sample.family == OFFSETS);
+        assert_eq!(Vec::from_iter(groups.map(|sample| sample.label("group").to_owned())), ["app"]);
+        assert!(!page.contains("audit") && !page.contains("payroll"), "{page}");
     });
 }

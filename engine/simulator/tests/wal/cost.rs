@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_admin::bill::{Bill, BrokerUsage, Verdict};
+use sakia_admin::bill::{Attribution, Bill, BrokerUsage, Verdict};
 use sakia_io::{TaskPriority, now, sleep_until, spawn};
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
@@ -224,8 +224,8 @@ fn every_byte_is_avoided_once_for_each_replica_in_another_zone() {
         let bill = fixture.produce(60_000);
         assert_eq!(bill.avoided_bytes().so_far, fixture.produced_bytes() * (2.0 + read_replicas as f64));
         assert_eq!(bill.verdict, Verdict::Saves, "{}", bill.summary());
-        let [topic] = &bill.topics()[..] else { panic!("one topic was uploaded") };
-        assert_eq!((topic.topic.as_str(), topic.wal, topic.avoided), (TOPIC, bill.wal, bill.avoided));
+        let [topic] = &Attribution::new(&bill).topics()[..] else { panic!("one topic was uploaded") };
+        assert_eq!((topic.topic.as_str(), topic.charges.wal, topic.avoided), (TOPIC, bill.wal, bill.avoided));
     }
 }
 
@@ -235,7 +235,7 @@ fn wal_compression_shrinks_the_objects_but_not_the_avoided_traffic() {
     let fixture = Fixture::new(cluster, &[&[1, 2]], &[("remote.wal.compression.type", "lz4")]);
     let bill = fixture.produce(5000);
     assert_eq!(bill.avoided_bytes().so_far, fixture.produced_bytes());
-    assert!(bill.topics()[0].uploaded_bytes.so_far < fixture.produced_bytes() / 10.0);
+    assert!(Attribution::new(&bill).topics()[0].uploaded_bytes.so_far < fixture.produced_bytes() / 10.0);
     assert!(bill.verdict == Verdict::Loses && bill.advice()[0].contains("break-even"), "{:?}", bill.advice());
 }
 

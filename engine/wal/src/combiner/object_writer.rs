@@ -146,7 +146,7 @@ impl ObjectWriter {
         let on_resend = |reason| self.record_resend(bucket, reason);
         self.record_attempt(now().as_duration());
         let no_hedging = RefCell::new(HedgePolicy::new(0));
-        let put = put_with_retry(&*bucket.upload_store, object, deadline, &no_hedging, on_resend);
+        let put = put_with_retry(&*bucket.fill_store, object, deadline, &no_hedging, on_resend);
         let timed_out = |_| Err(PutError::RetriesExhausted { attempts: 1, last: StoreError::timeout(deadline) });
         self.record_outcome(bucket, object, timeout(deadline, put).await.unwrap_or_else(timed_out).map(drop))
     }

@@ -17,7 +17,7 @@ const SEED: u64 = 0x5a61_6b69;
 const MESSAGES_PER_VERSION: usize = 200;
 
 /// The versions that `kafka-protocol` does not support: those not final in Kafka 4.1, and Sakia-specific APIs.
-const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 29] = [
+const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 30] = [
     (ApiKey::ListOffsets, 11),
     (ApiKey::OffsetCommit, 10),
     (ApiKey::OffsetFetch, 10),
@@ -47,6 +47,7 @@ const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 29] = [
     (ApiKey::MirrorAppend, 0),
     (ApiKey::MirrorHeartbeat, 0),
     (ApiKey::DescribeLag, 0),
+    (ApiKey::DescribeControllers, 0),
 ];
 
 fn theirs(key: i16, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, String> {

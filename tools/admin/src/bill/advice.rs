@@ -143,6 +143,10 @@ impl Bill {
                 self.brokers_without_rack
             ));
         }
+        if self.has_lagging_followers {
+            let text = "Followers are down or catching up, so a short period does not show what a month costs.";
+            notes.push(text.to_owned());
+        }
         notes.extend(self.unknown_clients_note());
         for (store, prefix) in [(PricedStore::Wal, "remote.wal"), (PricedStore::Tiered, "remote.log")] {
             if self.prices.iter().any(|list| list.store == store && !list.prices.has_store_prices()) {

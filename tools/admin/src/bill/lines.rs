@@ -1,6 +1,6 @@
 //! Divides a bill into a few lines, each with what Apache Kafka would cost and with the settings that lower it.
 
-use sakia_remote::cost::{CostCategory, GIB, ZoneRelation};
+use sakia_remote::cost::{CostCategory, GIB, Purpose, ZoneRelation};
 use serde::Serialize;
 
 use super::advice::INTERVAL_MAX;
@@ -16,6 +16,9 @@ const BESIDE_RELAYS: &str = "Some producers already use relays. The rest switch 
 const THROUGH_RELAYS: &str = "No producer writes to another zone now. Relays still send references and results across \
                               zones, and the records that cannot take the bucket; see sakia_relay_direct_bytes_total.";
 
+/// The two ways in which new replicas copy records.
+pub(super) const FILLING: [CostCategory; 2] = [CostCategory::Requests(Purpose::Fill), CostCategory::NewReplicas];
+
 /// Larger objects are advised if requests are at least this share of what the remote WAL costs.
 const REQUEST_SHARE_MIN: f64 = 1.0 / 3.0;
 
@@ -28,6 +31,8 @@ pub enum Item {
     Consumers,
     /// Tiered storage, backups, and the causes that only a newer release knows.
     Other,
+    /// What reassignments and replaced disks have copied. It is counted once.
+    NewReplicas,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -47,9 +52,11 @@ impl Bill {
         let replication = self.dollars(CostCategory::Records) + self.dollars(CostCategory::Control);
         let producers = self.dollars(CostCategory::Produce);
         let consumers = self.dollars(CostCategory::Fetch);
+        let new_replicas = FILLING.into_iter().map(|cause| self.dollars(cause)).sum();
         let named = [CostCategory::Records, CostCategory::Control, CostCategory::Produce, CostCategory::Fetch];
         let is_other = |cause: &CauseCost| {
-            cause.caused_by_wal != Some(true) && named.iter().all(|category| category.name() != cause.name)
+            cause.caused_by_wal != Some(true)
+                && named.iter().chain(&FILLING).all(|category| category.name() != cause.name)
         };
         let other = self.causes().into_iter().filter(is_other).map(|cause| cause.dollars).sum();
         let line = |item, title, sakia: Amount, kafka| {
@@ -58,13 +65,17 @@ impl Bill {
         };
         let relayed = self.get(&Quantity::RelayedDollars);
         let kafka_replication = self.kafka_total().and(Some(replication + self.avoided - relayed));
-        vec![
+        let mut lines = vec![
             line(Item::Replication, "Replication across zones", replication, kafka_replication),
             line(Item::RemoteWal, "Remote WAL bucket", self.wal, Some(Amount::default())),
             line(Item::Producers, "Producers across zones", producers, Some(producers + relayed)),
             line(Item::Consumers, "Consumers across zones", consumers, Some(consumers)),
             line(Item::Other, "Tiered storage and backups", other, Some(other)),
-        ]
+        ];
+        if new_replicas != Amount::default() {
+            lines.push(line(Item::NewReplicas, "New replicas, counted once", new_replicas, Some(new_replicas)));
+        }
+        lines
     }
 
     fn remedy(&self, item: Item) -> Option<String> {
@@ -86,7 +97,7 @@ impl Bill {
                  leaders, so run its members in every zone."
                     .to_owned(),
             ),
-            Item::Other => None,
+            Item::Other | Item::NewReplicas => None,
         }
     }
 

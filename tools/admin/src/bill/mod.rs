@@ -8,6 +8,8 @@
 //! | [`Bill::avoided`]: the records that replicas and leaders in other zones read from WAL objects | | paid |
 //! | Clients in other zones, direct replication, fetch overhead, tiered storage, backups | paid | assumed the same |
 //!
+//! What new replicas copy is a one-time cost. It is assumed to be the same too, so a rebalance changes no verdict.
+//!
 //! Leaders count the avoided bytes, so the two largest items of a partition, its PUTs and its saving, come from the
 //! same process. A broker that is missing or has restarted therefore does not tilt the comparison.
 //!
@@ -16,6 +18,7 @@
 mod advice;
 mod clients;
 mod lines;
+mod owners;
 pub mod readers;
 mod usage;
 
@@ -28,6 +31,7 @@ use serde::Serialize;
 
 pub use self::clients::{ClientCause, ClientCost};
 pub use self::lines::{BillLine, Item};
+pub use self::owners::{Attribution, Charges, OwnerCost, TopicCost};
 use self::readers::Reader;
 use self::usage::Quantity;
 pub use self::usage::{BrokerUsage, CLIENT_METRIC_PREFIXES, METRIC_PREFIXES, TOPIC_METRIC_PREFIXES};
@@ -63,7 +67,15 @@ impl Amount {
     }
 
     fn at_least_zero(self) -> Self {
-        Self { so_far: self.so_far.max(0.0), per_month: self.per_month.max(0.0) }
+        self.max(Self::default())
+    }
+
+    fn max(self, other: Self) -> Self {
+        Self { so_far: self.so_far.max(other.so_far), per_month: self.per_month.max(other.per_month) }
+    }
+
+    fn min(self, other: Self) -> Self {
+        Self { so_far: self.so_far.min(other.so_far), per_month: self.per_month.min(other.per_month) }
     }
 }
 
@@ -132,20 +144,6 @@ pub struct CauseCost {
     pub dollars: Amount,
 }
 
-/// One topic's share of the remote WAL. Objects are shared by topics, so their cost is apportioned by stored bytes.
-#[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct TopicCost {
-    pub topic: String,
-    /// The bytes of the topic in WAL objects, after compression.
-    pub uploaded_bytes: Amount,
-    /// The topic's share of [`Bill::wal`].
-    pub wal: Amount,
-    /// The topic's share of [`Bill::avoided`].
-    pub avoided: Amount,
-    /// The topic's share of [`Bill::saving`].
-    pub saving: Option<Amount>,
-}
-
 /// The time that the remote WAL adds to an `acks=all` write that goes through the bucket, in seconds.
 ///
 /// The values are means over WAL objects. They apply to the oldest record of an object, which has waited longest.
@@ -190,6 +188,7 @@ pub struct Bill {
     lacks_rack_aware_selector: bool,
     has_zone_map: bool,
     has_relay_sessions: bool,
+    has_lagging_followers: bool,
     /// Whether a topic that has records is uploaded regardless of cost, although it does not need the bucket.
     pub(crate) has_nonadaptive_topics: bool,
     uploading_brokers: u32,
@@ -263,6 +262,7 @@ impl Bill {
             lacks_rack_aware_selector: brokers.iter().any(|broker| !broker.has_rack_aware_selector),
             has_zone_map: brokers.iter().any(|broker| broker.has_zone_map),
             has_relay_sessions: brokers.iter().any(|broker| broker.has_relay_sessions),
+            has_lagging_followers: brokers.iter().any(|broker| broker.has_lagging_followers),
             has_nonadaptive_topics: brokers.iter().any(|broker| broker.has_nonadaptive_topics),
             uploading_brokers: brokers.iter().map(|broker| u32::from(broker.get(&Quantity::Objects) > 0.0)).sum(),
             upload_interval_seconds: brokers.iter().map(|broker| broker.upload_interval_seconds).fold(0.0, f64::max),
@@ -407,23 +407,19 @@ impl Bill {
         causes
     }
 
-    /// Returns the topics that have used the remote WAL, ordered by name. The shares of topics that have been deleted
-    /// or have left a broker are in no row, and neither is that of relayed records. The brokers' samples must include
-    /// [`TOPIC_METRIC_PREFIXES`].
-    pub fn topics(&self) -> Vec<TopicCost> {
-        let names = self.quantities.keys().filter_map(|quantity| match quantity {
-            Quantity::TopicUploaded(name) | Quantity::TopicAvoided(name) => Some(name),
-            _ => None,
-        });
-        let all_uploaded = self.get(&Quantity::SliceBytes) + self.get(&Quantity::RelayedBytes);
-        let topic = |name: &String| {
-            let uploaded_bytes = self.get(&Quantity::TopicUploaded(name.clone()));
-            let wal = self.wal.share(uploaded_bytes, all_uploaded);
-            let avoided = self.avoided.share(self.get(&Quantity::TopicAvoided(name.clone())), self.avoided_bytes());
-            let saving = self.saving().and(Some(avoided - wal));
-            TopicCost { topic: name.clone(), uploaded_bytes, wal, avoided, saving }
+    /// Returns the part of the bill that `attributed` does not include.
+    pub fn charges_beyond(&self, attributed: Charges) -> Charges {
+        let replication = self.dollars(CostCategory::Records) + self.dollars(CostCategory::Control);
+        let client_traffic = self.dollars(CostCategory::Produce) + self.dollars(CostCategory::Fetch);
+        let other = self.total - replication - self.wal - client_traffic;
+        let charges = Charges {
+            replication: (replication - attributed.replication).at_least_zero(),
+            wal: (self.wal - attributed.wal).at_least_zero(),
+            client_traffic: (client_traffic - attributed.client_traffic).at_least_zero(),
+            other: (other - attributed.other).at_least_zero(),
+            total: Amount::default(),
         };
-        names.collect::<BTreeSet<_>>().into_iter().map(topic).collect()
+        charges.with_total()
     }
 }
 

@@ -322,8 +322,8 @@ fn period_between_two_readings_detects_a_restart() {
 #[test]
 fn topic_is_not_charged_for_the_bytes_of_deleted_topics() {
     let bill = Bill::new(&[usage(60.0, 300_000.0, "other")]);
-    let [orders] = &bill.topics()[..] else { panic!("idle topics have no row") };
-    assert_close(orders.wal.per_month, bill.wal.per_month / 4.0);
+    let [orders] = &Attribution::new(&bill).topics()[..] else { panic!("idle topics have no row") };
+    assert_close(orders.charges.wal.per_month, bill.wal.per_month / 4.0);
     assert_eq!(orders.avoided, bill.avoided);
 }
 
@@ -373,4 +373,91 @@ fn added_latency_is_the_mean_upload_and_download_of_the_period() {
     let summary = period.latency_summary().unwrap();
     assert!(summary.contains("about 70 ms") && !summary.contains("download"), "{summary}");
     assert_eq!(Bill::new(&[leader(10, 0.0, 0)]).added_latency(), None);
+}
+
+/// Returns each owner with its cost so far, and checks that the owners and the topics add up to the bill.
+fn owners_of(bill: &Bill) -> Vec<String> {
+    let owners = Attribution::new(bill).owners();
+    let of_topics: Charges = Attribution::new(bill).topics().iter().map(|topic| topic.charges).sum();
+    for sum in [owners.iter().map(|owner| owner.charges).sum(), of_topics + bill.charges_beyond(of_topics)] {
+        assert_close(sum.total.so_far, bill.total.so_far);
+        assert_close(sum.total.per_month, bill.total.per_month);
+    }
+    let row = |owner: &OwnerCost| {
+        let [client, topic] = [&owner.client_id, &owner.topic].map(|name| name.as_deref().unwrap_or("-"));
+        format!("{client} {topic} {:.2}", owner.charges.total.so_far)
+    };
+    owners.iter().map(row).collect()
+}
+
+#[test]
+fn direct_replication_belongs_to_the_producers_of_its_topics() {
+    let gib = |count: u32| f64::from(count) * GIB;
+    let topics = format!(
+        r#"sakia_topic_cross_zone_replicated_bytes_total{{topic="a"}} {}
+sakia_topic_cross_zone_replicated_bytes_total{{topic="__consumer_offsets"}} {}
+kafka_server_brokertopicmetrics_bytesin_total{{topic="a"}} 500
+sakia_client_written_bytes_total{{principal="User:a",client_id="large",topic="a"}} 300
+sakia_client_written_bytes_total{{principal="User:b",client_id="small",topic="a"}} 100
+"#,
+        gib(800),
+        gib(150),
+    );
+    let rows = |more: &str| owners_of(&direct(1000.0, &format!("{topics}{more}")));
+    assert_eq!(rows(""), ["large a 12.00", "small a 4.00", "- __consumer_offsets 3.00", "- - 1.00"]);
+
+    let overflow =
+        r#"sakia_client_written_bytes_total{principal="__other__",client_id="__other__",topic="__other__"} 900"#;
+    assert_eq!(
+        BTreeSet::from_iter(rows(overflow).into_iter().take(3)),
+        ["large a 9.60", "small a 3.20", "- a 3.20"].map(str::to_owned).into()
+    );
+
+    let throttled = format!(
+        r#"sakia_wal_bypassed_cross_zone_bytes_total {}
+sakia_client_cross_zone_bytes_total{{principal="User:b",client_id="small",topic="a",cause="direct"}} 100"#,
+        gib(800)
+    );
+    assert_eq!(rows(&throttled)[0], "small a 16.00", "the other producer's records would have used the bucket");
+}
+
+#[test]
+fn every_cause_has_an_owner() {
+    let page = r#"sakia_cost_measured_seconds_total 3600
+sakia_cost_dollars_total{cause="wal"} 40
+sakia_cost_wal_dollars_total 40
+sakia_wal_slice_bytes_total 300
+sakia_cost_relayed_bytes_total 100
+sakia_topic_wal_uploaded_bytes_total{topic="a"} 200
+sakia_topic_wal_uploaded_bytes_total{topic="b"} 100
+sakia_client_written_bytes_total{principal="User:a",client_id="local",topic="a"} 200
+sakia_client_written_bytes_total{principal="User:a",client_id="relayed",topic="b"} 100
+sakia_client_relayed_bytes_total{principal="User:a",client_id="relayed",topic="b"} 100
+sakia_cost_dollars_total{cause="tier"} 1
+sakia_cost_dollars_total{cause="tiered_storage"} 4
+sakia_cost_dollars_total{cause="tier_read"} 8
+kafka_server_brokertopicmetrics_remotecopybytes_total{topic="a"} 5
+kafka_server_brokertopicmetrics_remotelogsizebytes{topic="a"} 3
+kafka_server_brokertopicmetrics_remotelogsizebytes{topic="idle"} 1
+kafka_server_brokertopicmetrics_remotefetchbytes_total{topic="a"} 40
+kafka_server_remote_fetch_bytes_total{principal="User:r",client_id="reader",topic="a"} 30
+sakia_cost_dollars_total{cause="fetch"} 7
+sakia_client_cross_zone_bytes_total{principal="User:r",client_id="reader",topic="a",cause="fetch"} 1
+sakia_cost_dollars_total{cause="backup"} 0.5
+"#;
+    let expected = ["local a 24.00", "relayed b 20.00", "reader a 13.00", "- a 2.00", "- idle 1.00", "- - 0.50"];
+    assert_eq!(owners_of(&Bill::new(&[BrokerUsage::parse(page)])), expected);
+}
+
+#[test]
+fn rebalance_is_counted_once_and_changes_no_verdict() {
+    let rebalance = r#"sakia_cost_dollars_total{cause="fill"} 0.25
+sakia_cost_dollars_total{cause="new_replicas"} 0.5"#;
+    let before = direct(1.0, "");
+    let during = direct(1.0, rebalance);
+    assert_eq!((during.verdict, during.saving()), (before.verdict, before.saving()));
+    assert_close(during.total.per_month, before.total.per_month + 0.75);
+    let lines = during.lines();
+    assert_eq!((lines[5].item, lines[5].sakia.per_month), (Item::NewReplicas, 0.75));
+    assert_close(lines.iter().map(|line| line.sakia.per_month).sum(), during.total.per_month);
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::{OTHER, Sample, samples};
-use sakia_remote::cost::{MONTH_SECONDS, PriceItem, PricedStore, Prices, Purpose, ZoneRelation};
+use sakia_remote::cost::{CostCategory, MONTH_SECONDS, PriceItem, PricedStore, Prices, Purpose, ZoneRelation};
 
 use super::readers::{Reader, reader_of};
 use super::{Amount, ClientCause};
@@ -32,10 +32,22 @@ pub const METRIC_PREFIXES: &[&str] = &[
     PUTS,
     GETS,
     STORE_KEEPS_DELETED,
+    UNDER_REPLICATED,
 ];
 
-/// The prefixes of the families that [`super::Bill::topics`] needs in addition.
-pub const TOPIC_METRIC_PREFIXES: &[&str] = &[TOPIC_UPLOADED, TOPIC_AVOIDED];
+/// The prefixes of the families that [`super::Bill::topics`] and [`super::Bill::owners`] need, beside those of clients.
+pub const TOPIC_METRIC_PREFIXES: &[&str] = &[
+    TopicMeasure::Uploaded.family(),
+    TopicMeasure::Avoided.family(),
+    TopicMeasure::Replicated.family(),
+    TopicMeasure::BytesIn.family(),
+    TopicMeasure::TierCopied.family(),
+    TopicMeasure::TierStored.family(),
+    TopicMeasure::TierRead.family(),
+    ClientMeasure::Written.family(),
+    ClientMeasure::Relayed.family(),
+    ClientMeasure::TierRead.family(),
+];
 
 /// The prefixes of the families that [`super::Bill::clients`] and the remedies of the lines need in addition.
 pub const CLIENT_METRIC_PREFIXES: &[&str] = &[CLIENT_CROSS_ZONE, CLIENT_ACTIVE, CLIENT_BATCH_SIZE];
@@ -45,8 +57,67 @@ const CLIENT_ACTIVE: &str = "sakia_client_cross_zone_active";
 const CLIENT_BATCH_SIZE: &str = "sakia_client_recommended_batch_bytes";
 const PUTS: &str = "kafka_server_remote_wal_put_requests_total";
 const GETS: &str = "kafka_server_remote_wal_get_requests_total";
-const TOPIC_UPLOADED: &str = "sakia_topic_wal_uploaded_bytes_total";
-const TOPIC_AVOIDED: &str = "sakia_topic_cross_zone_avoided_bytes_total";
+const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
+
+/// The bytes that a broker counts for each topic.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum TopicMeasure {
+    /// In WAL objects, after compression.
+    Uploaded,
+    /// Read from WAL objects in other zones.
+    Avoided,
+    /// Sent to followers in other zones.
+    Replicated,
+    BytesIn,
+    TierCopied,
+    /// The current size in tiered storage, which is the only one that is no counter.
+    TierStored,
+    TierRead,
+}
+
+impl TopicMeasure {
+    const ALL: [Self; 7] = [
+        Self::Uploaded,
+        Self::Avoided,
+        Self::Replicated,
+        Self::BytesIn,
+        Self::TierCopied,
+        Self::TierStored,
+        Self::TierRead,
+    ];
+
+    const fn family(self) -> &'static str {
+        match self {
+            Self::Uploaded => "sakia_topic_wal_uploaded_bytes_total",
+            Self::Avoided => "sakia_topic_cross_zone_avoided_bytes_total",
+            Self::Replicated => "sakia_topic_cross_zone_replicated_bytes_total",
+            Self::BytesIn => "kafka_server_brokertopicmetrics_bytesin_total",
+            Self::TierCopied => "kafka_server_brokertopicmetrics_remotecopybytes_total",
+            Self::TierStored => "kafka_server_brokertopicmetrics_remotelogsizebytes",
+            Self::TierRead => "kafka_server_brokertopicmetrics_remotefetchbytes_total",
+        }
+    }
+}
+
+/// The bytes that a broker counts for each client and topic, in whatever zone the client is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum ClientMeasure {
+    Written,
+    Relayed,
+    TierRead,
+}
+
+impl ClientMeasure {
+    const ALL: [Self; 3] = [Self::Written, Self::Relayed, Self::TierRead];
+
+    const fn family(self) -> &'static str {
+        match self {
+            Self::Written => "sakia_client_written_bytes_total",
+            Self::Relayed => "sakia_client_relayed_bytes_total",
+            Self::TierRead => "kafka_server_remote_fetch_bytes_total",
+        }
+    }
+}
 
 /// A cumulative quantity that a broker counts.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -70,8 +141,8 @@ pub(super) enum Quantity {
     Replicated(ZoneRelation),
     /// The stored size of the slices of all topics, including deleted ones.
     SliceBytes,
-    TopicUploaded(String),
-    TopicAvoided(String),
+    Topic(TopicMeasure, String),
+    ClientInTopic(ClientMeasure, Reader),
     /// The bytes of all producers and consumers.
     ClientBytes(ZoneRelation),
     Client(ClientCause, Reader),
@@ -107,6 +178,7 @@ pub struct BrokerUsage {
     pub(super) has_zone_map: bool,
     pub(super) has_nonadaptive_topics: bool,
     pub(super) has_relay_sessions: bool,
+    pub(super) has_lagging_followers: bool,
     pub(super) attributes_reads: bool,
 }
 
@@ -160,8 +232,16 @@ impl BrokerUsage {
                 Quantity::Client(cause, reader_of(sample))
             }
             "sakia_wal_slice_bytes_total" => Quantity::SliceBytes,
-            TOPIC_UPLOADED if value > 0.0 => Quantity::TopicUploaded(text("topic")),
-            TOPIC_AVOIDED if value > 0.0 => Quantity::TopicAvoided(text("topic")),
+            _ if value > 0.0
+                && let Some(measure) = TopicMeasure::ALL.into_iter().find(|it| it.family() == family) =>
+            {
+                Quantity::Topic(measure, text("topic"))
+            }
+            _ if value > 0.0
+                && let Some(measure) = ClientMeasure::ALL.into_iter().find(|it| it.family() == family) =>
+            {
+                Quantity::ClientInTopic(measure, reader_of(sample))
+            }
             _ => return self.add_setting(sample),
         };
         *self.quantities.entry(quantity).or_default() += value;
@@ -186,6 +266,7 @@ impl BrokerUsage {
             "sakia_cost_tracking" if item == "zone_map" => self.has_zone_map = value > 0.0,
             "sakia_wal_nonadaptive_partitions" => self.has_nonadaptive_topics |= value > 0.0,
             "sakia_relay_sessions" => self.has_relay_sessions |= value > 0.0,
+            UNDER_REPLICATED => self.has_lagging_followers |= value > 0.0,
             STORE_KEEPS_DELETED if value > 0.0 => {
                 let store = if store == StoreId::Tiered.name() { PricedStore::Tiered } else { PricedStore::Wal };
                 self.keeps_deleted.insert((store.name(), sample.label("reason").to_owned()));
@@ -217,33 +298,44 @@ impl BrokerUsage {
     /// Returns the usage since an `earlier` reading of the same broker, or `None` if it has restarted in between.
     pub fn since(&self, earlier: &Self) -> Option<Self> {
         let mut later = Self { seconds: self.seconds - earlier.seconds, ..self.clone() };
+        let others = || [OTHER; 3].map(str::to_owned);
         let mut evicted = Vec::new();
         for (quantity, before) in &earlier.quantities {
             let value = later.quantities.entry(quantity.clone()).or_default();
             match quantity {
+                Quantity::Topic(TopicMeasure::TierStored, _) => {}
                 _ if *value >= *before => *value -= before,
-                Quantity::Client(cause, _) => evicted.push((*cause, before)),
+                Quantity::Client(cause, _) => evicted.push((Quantity::Client(*cause, others()), before)),
+                Quantity::ClientInTopic(measure, _) => {
+                    evicted.push((Quantity::ClientInTopic(*measure, others()), before))
+                }
                 // The series of a topic starts again if the topic is deleted and created.
-                Quantity::TopicUploaded(_) | Quantity::TopicAvoided(_) => {}
+                Quantity::Topic(..) => {}
                 _ => return None,
             }
         }
         // An eviction adds all bytes of a client to `__other__`, including those from before the period.
-        for (cause, before) in evicted {
-            if let Some(other) = later.quantities.get_mut(&Quantity::Client(cause, [OTHER; 3].map(str::to_owned))) {
+        for (quantity, before) in evicted {
+            if let Some(other) = later.quantities.get_mut(&quantity) {
                 *other = (*other - before).max(0.0);
             }
         }
         later.is_measured().then_some(later)
     }
 
-    /// Projects a quantity to a month. What a broker spends when it starts is counted once.
+    /// Projects a quantity to a month. What a start or a rebalance costs is counted once.
     pub(super) fn amount(&self, quantity: &Quantity) -> Amount {
         let so_far = self.get(quantity);
-        let at_start = [Purpose::Probe, Purpose::Recovery].map(Purpose::name);
+        let one_time = || CostCategory::all().filter(|cause| cause.is_one_time());
         let once = match quantity {
-            Quantity::WalDollars => at_start.iter().map(|&cause| self.get(&Quantity::Dollars(cause.into()))).sum(),
-            Quantity::Dollars(cause) if at_start.contains(&cause.as_str()) => so_far,
+            Quantity::Topic(TopicMeasure::TierStored, _) => {
+                return Amount { so_far: so_far * self.seconds / MONTH_SECONDS, per_month: so_far };
+            }
+            Quantity::WalDollars => {
+                let of_wal = one_time().filter(|cause| cause.is_caused_by_wal());
+                of_wal.map(|cause| self.get(&Quantity::Dollars(cause.name().into()))).sum()
+            }
+            Quantity::Dollars(name) if one_time().any(|cause| cause.name() == name) => so_far,
             _ => 0.0,
         };
         let months = self.seconds / MONTH_SECONDS;

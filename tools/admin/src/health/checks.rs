@@ -137,6 +137,18 @@ pub const OFFLINE_REPLICA_LOGS: Check = Check {
     message: "Replicas cannot be opened, or are still recovering from the remote WAL",
     fix: "The broker's log names the replicas and the cause.",
 };
+pub const OPENING_REPLICAS: Check = Check {
+    id: "opening_replicas",
+    severity: Degraded,
+    message: "Replicas are still being created or opened, so their partitions may not be usable yet",
+    fix: "Wait for them. If the number does not fall, check the drives of the broker.",
+};
+pub const UNRESPONSIVE_PARTITIONS: Check = Check {
+    id: "unresponsive_partitions",
+    severity: Degraded,
+    message: "Partitions have an in-sync replica on a broker that does not respond, so their requests may fail",
+    fix: "An active controller replaces that replica within seconds, unless only this machine cannot reach it.",
+};
 pub const HANGING_TRANSACTIONS: Check = Check {
     id: "hanging_transactions",
     severity: Degraded,

@@ -23,7 +23,6 @@ use self::checks::Check;
 pub use self::partition::{PartitionHealth, ReplicaCounts, TopicHealth, affects_health, effective_min_isr};
 use crate::format;
 use crate::metadata::ClusterMetadata;
-use crate::metrics::{BrokerMetrics, ClusterMetrics};
 use crate::topology::{BrokerStatus, Topology};
 
 pub(crate) const BROKER_STATE: &str = "kafka_server_kafkaserver_brokerstate";
@@ -31,6 +30,7 @@ pub(crate) const IMPAIRED: &str = "sakia_broker_impaired";
 pub const HEARTBEAT_FAILING: &str = "sakia_broker_heartbeat_failing";
 const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
 const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount";
+const OPENING_REPLICAS: &str = "sakia_replicas_opening";
 const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
 const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
 const STALLED: &str = "sakia_broker_stalled";
@@ -64,6 +64,7 @@ pub const METRICS: &[&str] = &[
     HEARTBEAT_FAILING,
     UNDER_REPLICATED,
     OFFLINE_REPLICAS,
+    OPENING_REPLICAS,
     LATE_TRANSACTIONS,
     FULL_LOG_DIRS,
     STALLED,
@@ -166,14 +167,6 @@ impl Health {
         }
     }
 
-    /// Infers from the brokers' heartbeats whether a controller is active.
-    pub fn check_controller_contact(&mut self, metrics: &ClusterMetrics) {
-        let is_failing = |broker: &BrokerMetrics| broker.sum(HEARTBEAT_FAILING) > Some(0.0);
-        if !metrics.brokers.is_empty() && metrics.brokers.iter().all(is_failing) {
-            self.add(checks::NO_CONTROLLER, "no broker is known to reach one".to_owned());
-        }
-    }
-
     pub fn check_broker(&mut self, id: i32, status: BrokerStatus) {
         let check = match status {
             BrokerStatus::Active => return,
@@ -189,6 +182,7 @@ impl Health {
     pub fn check_partition(&mut self, topic: &str, index: i32, health: PartitionHealth) {
         let failed: &[Check] = match health {
             PartitionHealth::Healthy => &[],
+            PartitionHealth::Unresponsive => &[checks::UNRESPONSIVE_PARTITIONS],
             PartitionHealth::UnderReplicated => &[checks::UNDER_REPLICATED_PARTITIONS],
             PartitionHealth::UnderMinIsr => &[checks::UNDER_MIN_ISR, checks::UNDER_REPLICATED_PARTITIONS],
             PartitionHealth::Offline => &[checks::OFFLINE_PARTITIONS],
@@ -202,6 +196,9 @@ impl Health {
     pub fn check_metadata(&mut self, metadata: &ClusterMetadata, topology: &Topology) {
         if topology.available_brokers() == 0 {
             self.add(checks::NO_BROKER, format!("{} registered", topology.brokers.len()));
+        }
+        if metadata.lacks_controller {
+            self.add(checks::NO_CONTROLLER, "no broker is known to reach one".to_owned());
         }
         for broker in topology.brokers.values() {
             self.check_broker(broker.id, broker.status);
@@ -251,6 +248,7 @@ impl Health {
                     self.add(checks::UNLISTED_PARTITIONS, counted())
                 }
                 OFFLINE_REPLICAS => self.add(checks::OFFLINE_REPLICA_LOGS, counted()),
+                OPENING_REPLICAS => self.add(checks::OPENING_REPLICAS, counted()),
                 TIER_GAPS => self.add(checks::TIERED_LOG_GAPS, counted()),
                 RECOVERY_BLOCKED => self.add(checks::LOST_WAL_OBJECTS, partition()),
                 BACKFILL_BLOCKED => self.add(checks::BLOCKED_BACKFILLS, partition()),

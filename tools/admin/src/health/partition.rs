@@ -11,6 +11,8 @@ use crate::metadata::{PartitionMetadata, TopicMetadata};
 #[serde(rename_all = "snake_case")]
 pub enum PartitionHealth {
     Healthy,
+    /// The ISR is complete, but one of its brokers does not respond.
+    Unresponsive,
     /// The ISR is smaller than the replication factor.
     UnderReplicated,
     /// The ISR is too small for `acks=all`.
@@ -47,7 +49,8 @@ impl PartitionHealth {
         }
         let assigned = partition.replicas.len();
         let counts = ReplicaCounts { assigned, adding: partition.adding.len(), in_sync: partition.isr.len() };
-        Self::from_counts(counts, min_isr)
+        let at_least = if partition.has_unresponsive_replica { Self::Unresponsive } else { Self::Healthy };
+        Self::from_counts(counts, min_isr).max(at_least)
     }
 }
 

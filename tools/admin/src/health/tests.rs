@@ -1,7 +1,10 @@
 use sakia_protocol::ids::BrokerId;
+use sakia_protocol::messages::describe_cluster::DescribeClusterResponse;
 
 use super::*;
 use crate::metadata::BrokerMetadata;
+use crate::metadata::tests::{partition, topic};
+use crate::metrics::{BrokerMetrics, ClusterMetrics};
 
 /// Returns the verdict and the findings in one line.
 fn assess(check: impl FnOnce(&mut Health)) -> String {
@@ -42,17 +45,36 @@ fn metrics_of(pages: impl Iterator<Item = String>) -> ClusterMetrics {
 }
 
 #[test]
-fn heartbeats_reveal_a_lost_controller() {
-    let with_heartbeats = |failing: &[u8]| {
-        let metrics = metrics_of(failing.iter().map(|failing| format!("{HEARTBEAT_FAILING} {failing}")));
-        assess(|health| {
-            health.check_controller_contact(&metrics);
-            metrics.brokers.iter().for_each(|broker| health.check_metrics(broker.id, &broker.page));
-        })
+fn probes_reveal_a_lost_controller_and_the_brokers_that_it_cannot_fence() {
+    // Each responding broker says whether its heartbeats fail.
+    let with_heartbeats = |failing: &[bool]| {
+        let brokers = [1, 2].map(|id| (BrokerId::new(id), BrokerMetadata::default())).into();
+        let topics = [("t".to_owned(), topic(vec![partition(&[1], &[1]), partition(&[1, 2], &[1, 2])]).into())].into();
+        let mut metadata = ClusterMetadata { brokers, topics, ..Default::default() };
+        let response =
+            |failing: &bool| DescribeClusterResponse { is_heartbeat_failing: *failing, ..Default::default() };
+        metadata.add_probes(&(1..).map(BrokerId::new).zip(failing.iter().map(response)).collect());
+        let mut health = Health::default();
+        health.check_metadata(&metadata, &Topology::new(&metadata));
+        for (id, failing) in (1..).zip(failing) {
+            health.check_metrics(id, &format!("{HEARTBEAT_FAILING} {}", u8::from(*failing)));
+        }
+        Vec::from_iter(health.findings.iter().map(|it| (it.check.id, it.affected.len())))
     };
-    assert_eq!([with_heartbeats(&[]), with_heartbeats(&[0, 0])], ["healthy"; 2]);
-    assert_eq!(with_heartbeats(&[1, 1]), "unhealthy; no_controller no broker is known to reach one");
-    assert_eq!(with_heartbeats(&[0, 1]), "degraded; disconnected_brokers broker 2");
+    assert_eq!(with_heartbeats(&[false, false]), []);
+    assert_eq!(with_heartbeats(&[true, true]), [("no_controller", 1)]);
+    assert_eq!(with_heartbeats(&[false, true]), [("disconnected_brokers", 1)]);
+    assert_eq!(
+        with_heartbeats(&[true]),
+        [("no_controller", 1), ("unreachable_brokers", 1), ("unresponsive_partitions", 1)]
+    );
+    assert_eq!(with_heartbeats(&[]), [("no_broker", 1), ("unreachable_brokers", 2), ("unresponsive_partitions", 2)]);
+}
+
+#[test]
+fn replicas_that_are_being_opened_degrade_the_cluster() {
+    let report = assess(|health| health.check_metrics(2, "sakia_replicas_opening 888"));
+    assert_eq!(report, "degraded; opening_replicas 888 on broker 2");
 }
 
 #[test]

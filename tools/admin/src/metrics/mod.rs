@@ -39,6 +39,8 @@ pub struct ClusterMetrics {
     pub brokers: Vec<BrokerMetrics>,
     /// The brokers that were not asked because they are fenced, or whose request failed.
     pub missing: Vec<BrokerId>,
+    /// The histories that have no current points. The charts include them for the time that they cover.
+    ended: Vec<(BrokerId, Arc<History>)>,
     length_ms: i64,
 }
 
@@ -85,7 +87,20 @@ pub fn family_samples<'a>(page: &'a str, family: &'a str) -> impl Iterator<Item 
 impl ClusterMetrics {
     /// `history` is the period that the charts show.
     pub fn new(brokers: Vec<BrokerMetrics>, missing: Vec<BrokerId>, history: Duration) -> Self {
-        Self { brokers, missing, length_ms: millis(history) }
+        Self { brokers, missing, ended: Vec::new(), length_ms: millis(history) }
+    }
+
+    /// Adds the histories of brokers that have stopped responding. Without their past traffic, the share that the
+    /// others have taken over would look like a surge.
+    #[must_use]
+    pub fn with_ended(self, ended: Vec<(BrokerId, Arc<History>)>) -> Self {
+        Self { ended, ..self }
+    }
+
+    /// Returns each history with the time at which its last interval ends early, if it has ended.
+    fn histories(&self) -> impl Iterator<Item = (&History, i64)> {
+        let ended = self.ended.iter().filter_map(|(_, history)| Some((&**history, history.span()?.1)));
+        self.brokers.iter().map(|broker| (&*broker.history, i64::MAX)).chain(ended)
     }
 
     /// Returns the metrics of a broker, unless it is missing.
@@ -141,9 +156,10 @@ impl ClusterMetrics {
 
     /// Returns the increase per second in each interval of the requested history, oldest first.
     pub fn rates(&self, selector: &str) -> Vec<Option<f64>> {
-        let histories: Vec<_> = self.brokers.iter().map(|it| (&it.history, it.history.totals(selector))).collect();
-        let rate = |interval: Period| {
-            let increases = histories.iter().filter_map(|(history, totals)| history.increase_of(totals, interval));
+        let histories: Vec<_> = self.histories().map(|(it, last)| (it, last, it.totals(selector))).collect();
+        let rate = |interval @ (start, end): Period| {
+            let increases =
+                histories.iter().filter_map(|(it, last, totals)| it.increase_of(totals, (start, end.min(*last))));
             Some(add_up(increases)? / seconds(interval))
         };
         self.intervals().into_iter().map(rate).collect()
@@ -162,10 +178,12 @@ impl ClusterMetrics {
 
     /// Returns the observations of a histogram in each interval.
     pub fn distributions(&self, selector: &str) -> Vec<Distribution> {
-        let histories: Vec<_> = self.brokers.iter().map(|it| (&it.history, it.history.buckets(selector))).collect();
-        let merge = |interval: Period| {
+        let histories: Vec<_> = self.histories().map(|(it, last)| (it, last, it.buckets(selector))).collect();
+        let merge = |(start, end): Period| {
             let mut merged = Distribution::default();
-            histories.iter().for_each(|(history, buckets)| merged.merge(observations(history, buckets, interval)));
+            for (history, last, buckets) in &histories {
+                merged.merge(observations(history, buckets, (start, end.min(*last))));
+            }
             merged
         };
         self.intervals().into_iter().map(merge).collect()
@@ -176,12 +194,19 @@ impl ClusterMetrics {
         let start_of = |broker: &BrokerMetrics| broker.history.span().map(|(start, _)| start);
         let earliest = self.brokers.iter().filter_map(start_of).min()?;
         let shown = self.intervals().first()?.0.max(earliest);
+        let absent = |id: i32| {
+            let history = self.ended.iter().find(|(other, _)| other.get() == id);
+            match history.and_then(|(_, history)| history.span()).filter(|(_, end)| *end > shown) {
+                Some((_, end)) => format!("broker {id} after {}", format::timestamp(end)),
+                None => format!("broker {id}"),
+            }
+        };
         let late = self.brokers.iter().filter_map(|broker| match start_of(broker) {
             Some(start) if start <= shown + START_TOLERANCE_MS => None,
             Some(start) => Some(format!("broker {} before {}", broker.id, format::timestamp(start))),
-            None => Some(format!("broker {}", broker.id)),
+            None => Some(absent(broker.id)),
         });
-        let excluded: Vec<String> = self.missing.iter().map(|id| format!("broker {id}")).chain(late).collect();
+        let excluded: Vec<String> = self.missing.iter().map(|id| absent(id.get())).chain(late).collect();
         (!excluded.is_empty()).then(|| format!("The charts do not include {}.", format::list(&excluded)))
     }
 }

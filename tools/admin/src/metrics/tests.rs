@@ -9,7 +9,7 @@ fn broker(id: i32, age: i64, series: &[(&str, &[f64])]) -> BrokerMetrics {
 }
 
 fn cluster(brokers: Vec<BrokerMetrics>, length_seconds: i64) -> ClusterMetrics {
-    ClusterMetrics { brokers, missing: Vec::new(), length_ms: length_seconds * 1_000 }
+    ClusterMetrics { brokers, missing: Vec::new(), ended: Vec::new(), length_ms: length_seconds * 1_000 }
 }
 
 #[test]
@@ -32,6 +32,22 @@ fn new_and_missing_brokers_cause_no_spike_and_are_named() {
     assert_eq!(metrics.rates("in"), [1.0, 1.0, 1.0, 1.0, 1.0, 3.0].map(Some));
     let caveat = metrics.caveat().unwrap();
     assert!(caveat.starts_with("The charts do not include broker 3 and broker 2 before "), "{caveat}");
+}
+
+#[test]
+fn broker_that_is_down_keeps_its_past_traffic() {
+    let survivor = broker(1, 0, &[("in", &[0.0, 50.0, 100.0, 200.0, 300.0])]);
+    let failed = History::of_totals(NOW - 10_000, &[("in", &[0.0, 50.0, 100.0])]);
+    let mut metrics = cluster(vec![survivor], 20).with_ended(vec![(BrokerId::new(2), failed.into())]);
+    metrics.missing.push(BrokerId::new(2));
+    assert_eq!(metrics.rates("in"), [Some(20.0); 4]);
+    assert_eq!(metrics.rate("in", Duration::from_secs(5)), Some(20.0), "its old rate is not a current one");
+    assert!(metrics.caveat().unwrap().starts_with("The charts do not include broker 2 after "));
+
+    let within_an_interval = History::of_totals(NOW - 2_000, &[("in", &[0.0, 0.0, 50.0])]);
+    let idle = broker(1, 0, &[("in", &[0.0; 5])]);
+    let metrics = cluster(vec![idle], 20).with_ended(vec![(BrokerId::new(2), within_an_interval.into())]);
+    assert_eq!(metrics.rates("in")[2..], [Some(4.0), Some(6.0)]);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use self::progress::Progress;
+use crate::compare::command::{self as compare, CompareCommand};
 use crate::direct;
 use crate::error::BenchError;
 use crate::interrupt::watch_signals;
@@ -72,6 +73,12 @@ pub trait ClusterSelection: Args {
     /// # Errors
     /// [`BenchError::Invalid`] if the arguments or the files are invalid.
     fn resolve(&self, metrics_urls: &[String]) -> Result<Bootstrap, BenchError>;
+
+    /// Selects one of several clusters by its addresses, the name of a profile or the path of a file with properties.
+    ///
+    /// # Errors
+    /// [`BenchError::Invalid`] if `cluster` is none of those, or if its properties are invalid.
+    fn resolve_named(cluster: &str) -> Result<Bootstrap, BenchError>;
 }
 
 const REPORT_EXAMPLES: &str = "\
@@ -98,6 +105,9 @@ pub enum BenchCommand<C: ClusterSelection, H: HostSelection> {
     /// Measure the latency from producers to consumers
     #[command(args = options::for_mode(Mode::EndToEnd), after_help = E2E_EXAMPLES)]
     E2e(ProducingArgs<C>),
+    /// Run one workload against two or more clusters in turns, and show the medians, ranges and ratios
+    #[command(subcommand)]
+    Compare(CompareCommand),
     /// Find the best shard count, pinning and store threads for this host, by measuring local brokers
     #[command(args = sweep::workload_options(), after_help = sweep::EXAMPLES)]
     Sweep {
@@ -128,17 +138,24 @@ struct RunArgs<C: ClusterSelection> {
     /// Workload file in TOML, or the name of a bundled workload; options override its keys
     #[arg(short, long, value_name = "FILE|NAME")]
     workload: Option<String>,
-    /// Print the result as JSON, or save it in a file for `sakia bench report`
-    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
-    json: Option<PathBuf>,
+    #[command(flatten)]
+    json: JsonOutput,
     /// Name of the run in a report [default: the name of the JSON file, the workload or the command]
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
-    /// Metrics URL of a Sakia broker; repeat for each broker [default: read metrics on the Kafka port]
+    /// Metrics URL of a broker; repeat for each broker [default: read metrics on the Kafka port]
     #[arg(long, value_name = "URL", value_parser = parse_metrics_url)]
     metrics: Vec<String>,
     #[command(flatten)]
     settings: Settings,
+}
+
+/// The destination of a result in JSON.
+#[derive(Args)]
+pub(crate) struct JsonOutput {
+    /// Print the result as JSON, or save it in a file for `sakia bench report`
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
+    json: Option<PathBuf>,
 }
 
 /// Arguments of `sakia bench produce` and `sakia bench e2e`.
@@ -175,7 +192,7 @@ pub struct ConsumeArgs<C: ClusterSelection> {
 /// # Errors
 /// Fails if the run fails, if `--verify` finds a violation or cannot check every record, or if `--find-max` finds no
 /// steady rate.
-pub fn run(command: BenchCommand<impl ClusterSelection, impl HostSelection>, print: Print) -> Result<(), BenchError> {
+pub fn run<C: ClusterSelection>(command: BenchCommand<C, impl HostSelection>, print: Print) -> Result<(), BenchError> {
     match command {
         BenchCommand::Produce(args) => measure(&args.run, Mode::Produce, args.p99, print),
         BenchCommand::E2e(args) => measure(&args.run, Mode::EndToEnd, args.p99, print),
@@ -183,6 +200,7 @@ pub fn run(command: BenchCommand<impl ClusterSelection, impl HostSelection>, pri
         BenchCommand::Consume(ConsumeArgs { run, direct: Some(url), read_committed }) => {
             read_bucket(&run, &url, read_committed, print)
         }
+        BenchCommand::Compare(command) => compare::run::<C>(&command, print),
         BenchCommand::Sweep { args, host } => sweep::run(&args, host.inspect()?, print),
         BenchCommand::Report(args) => report::run(&args, print),
         BenchCommand::Workloads { name, json } => print_workloads(name.as_deref(), json, print),
@@ -196,15 +214,15 @@ fn measure(
     print: Print,
 ) -> Result<(), BenchError> {
     let options = args.resolve(mode, find_max)?;
-    args.json_file().map(|path| check_writable("--json", path)).transpose()?;
+    args.json.check()?;
     let result = {
         let mut progress =
             Progress::new(find_max.is_none().then(|| options.workload.warmup + options.workload.duration));
         runner::run_observed(&options, &mut |event| progress.show(event))?
     };
     // A failure of one output does not suppress the other.
-    let saved = args.save(&result, print);
-    args.print_summary(&summary::result(&result), print)?;
+    let saved = args.json.save(&result, print);
+    args.json.print_summary(&summary::result(&result), print)?;
     saved?;
     if result.verification.as_ref().is_some_and(summary::has_failed) {
         return Err(BenchError::new("the verification failed"));
@@ -227,7 +245,7 @@ fn read_bucket(
     let isolation = if read_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
     let mut options = args.resolve(Mode::Consume, None)?;
     let compares = std::mem::take(&mut options.workload.verify);
-    args.json_file().map(|path| check_writable("--json", path)).transpose()?;
+    args.json.check()?;
     let buckets = direct::open(url)?;
     let setup = {
         let mut progress = Progress::new(None);
@@ -238,8 +256,8 @@ fn read_bucket(
             }
         })?
     };
-    let print_summary = |text: &str| args.print_summary(text, print);
-    args.save(&direct::run(buckets, &options, &setup.topics.names, isolation, compares, print_summary)?, print)
+    let print_summary = |text: &str| args.json.print_summary(text, print);
+    args.json.save(&direct::run(buckets, &options, &setup.topics.names, isolation, compares, print_summary)?, print)
 }
 
 impl<C: ClusterSelection> RunArgs<C> {
@@ -249,7 +267,7 @@ impl<C: ClusterSelection> RunArgs<C> {
             draft.apply(&Settings::load(name)?)?;
         }
         draft.apply(&self.settings)?;
-        let file_stem = self.json_file().or(self.workload.as_deref().map(Path::new)).and_then(Path::file_stem);
+        let file_stem = self.json.file().or(self.workload.as_deref().map(Path::new)).and_then(Path::file_stem);
         let default_label = file_stem.map_or(mode.name().into(), |stem| stem.to_string_lossy());
         Ok(RunOptions {
             workload: draft.finish()?,
@@ -260,10 +278,17 @@ impl<C: ClusterSelection> RunArgs<C> {
             interrupt: watch_signals().map_err(|error| BenchError::with_context("failed to handle signals", error))?,
         })
     }
+}
+
+impl JsonOutput {
+    /// Fails if the file cannot be written.
+    pub(crate) fn check(&self) -> Result<(), BenchError> {
+        self.file().map_or(Ok(()), |path| check_writable("--json", path))
+    }
 
     /// Prints text on standard output, or on standard error if the JSON result needs standard output.
-    fn print_summary(&self, text: &str, print: Print) -> Result<(), BenchError> {
-        if self.json.is_none() || self.json_file().is_some() {
+    pub(crate) fn print_summary(&self, text: &str, print: Print) -> Result<(), BenchError> {
+        if self.json.is_none() || self.file().is_some() {
             return print(text);
         }
         let _ = io::stderr().write_all(text.as_bytes());
@@ -271,9 +296,9 @@ impl<C: ClusterSelection> RunArgs<C> {
     }
 
     /// Writes the result to the destination of `--json`, if there is one.
-    fn save(&self, result: &impl Serialize, print: Print) -> Result<(), BenchError> {
+    pub(crate) fn save(&self, result: &impl Serialize, print: Print) -> Result<(), BenchError> {
         let json = || serde_json::to_string(result).expect("a result can be represented in JSON") + "\n";
-        match self.json_file() {
+        match self.file() {
             Some(path) => fs::write(path, json())
                 .map_err(|error| BenchError::with_context(format!("failed to write {}", path.display()), error)),
             None if self.json.is_some() => print(&json()),
@@ -282,12 +307,12 @@ impl<C: ClusterSelection> RunArgs<C> {
     }
 
     /// Returns the path of `--json`, unless it is standard output.
-    fn json_file(&self) -> Option<&Path> {
+    fn file(&self) -> Option<&Path> {
         self.json.as_deref().filter(|path| *path != Path::new("-"))
     }
 }
 
-fn parse_metrics_url(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_metrics_url(text: &str) -> Result<String, &'static str> {
     PageUrl::parse(text).map(|_| text.to_owned()).map_err(|_| "expected http[s]://HOST:PORT/metrics")
 }
 
@@ -349,6 +374,10 @@ mod tests {
             let addresses = self.bootstrap_server.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
             Ok(Bootstrap { addresses, ..Bootstrap::default() })
         }
+
+        fn resolve_named(_: &str) -> Result<Bootstrap, BenchError> {
+            unreachable!("the tests only parse")
+        }
     }
 
     #[derive(Args)]
@@ -387,6 +416,10 @@ mod tests {
             "bench consume --direct s3://b --group g",
             "bench sweep --log-dirs d --p99 5ms --rate 1MB/s",
             "bench produce --metrics localhost:9644",
+            "bench compare produce a=localhost:9092",
+            "bench compare produce localhost:9092 localhost:9192",
+            "bench compare consume a=h:1 b=h:2 --rate 1MB/s",
+            "bench sweep --log-dirs d --calibrate host.json --shards 2",
         ] {
             assert!(parse(line).is_err(), "{line}");
         }

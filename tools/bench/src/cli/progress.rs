@@ -30,7 +30,12 @@ impl Progress {
         Self { bar, last_logged: None }
     }
 
-    pub(super) fn show(&mut self, event: Event<'_>) {
+    /// Returns whether updates replace each other, as on a terminal.
+    pub(crate) fn is_bar(&self) -> bool {
+        !self.bar.is_hidden()
+    }
+
+    pub(crate) fn show(&mut self, event: Event<'_>) {
         match event {
             Event::Prepared(cluster, workload) => self.print(&summary::plan(cluster, workload)),
             Event::Filled(0) | Event::UnthrottledMeasured => {}

@@ -20,7 +20,7 @@ pub(super) fn plan(cluster: &ClusterInfo, workload: &Workload) -> String {
     let product = if cluster.product == "unknown" { "Kafka protocol" } else { &cluster.product };
     let version = cluster.version.as_ref().map(|version| format!(" {version}")).unwrap_or_default();
     let mut text = String::new();
-    entry(&mut text, "cluster", &format!("{product}{version}, {}", quantity(cluster.brokers, "broker")));
+    entry(&mut text, "cluster", &format!("{product}{version}, {}", cluster.hardware()));
     let values = settings::describe(workload);
     let rows: [(&str, &[Section]); 5] = [
         ("run", &[Section::Run]),
@@ -64,8 +64,12 @@ pub fn result(result: &RunResult) -> String {
     let records = format::count(to_f64(total.records));
     let bytes = format::bytes(to_f64(total.bytes));
     let seconds = result.duration_seconds;
-    let interrupted = if result.early_end == Some(EarlyEnd::Interrupted) { ", interrupted" } else { "" };
-    entry(&mut text, "measured", &format!("{records} records, {bytes} in {seconds:.1} s{interrupted}"));
+    let early_end = match result.early_end {
+        Some(EarlyEnd::Interrupted) => ", interrupted",
+        Some(EarlyEnd::ByteLimit) => ", ended by --max-bytes",
+        Some(EarlyEnd::CaughtUp) | None => "",
+    };
+    entry(&mut text, "measured", &format!("{records} records, {bytes} in {seconds:.1} s{early_end}"));
 
     let cores = |cpu_seconds: f64| cpu_seconds / seconds.max(f64::EPSILON);
     let brokers = result.brokers.as_ref().map(|usage| format!(", brokers {:.2} cores", cores(usage.cpu_seconds)));
@@ -144,7 +148,7 @@ fn row(name: &str, [bytes, records, latencies @ ..]: [String; 7]) -> String {
 }
 
 /// Appends a name and a value, which is wrapped at spaces. An empty value appends nothing.
-fn entry(text: &mut String, name: &str, value: &str) {
+pub(crate) fn entry(text: &mut String, name: &str, value: &str) {
     text.push_str(&format::wrap(&format!("{name:NAME_WIDTH$}"), value));
 }
 

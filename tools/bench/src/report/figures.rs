@@ -6,9 +6,10 @@ use sakia_admin::chart::{Band, Bar, BarChart, BarGroup, Line, LineChart, Marker,
 use sakia_admin::format::{clip_middle, quantity};
 use serde::Serialize;
 
-use super::groups::{Group, Run, all_runs, distinct, printable};
+use super::groups::{Group, Run, all_runs, printable};
 use super::measures::{self, MB, Measure, millis};
 use super::tables::RunName;
+use crate::repeats::distinct;
 use crate::result::{IntervalSummary, RunResult, SeriesPoint, StreamSummary};
 use crate::units::to_f64;
 
@@ -128,8 +129,9 @@ pub(crate) fn figure(title: &str, note: &str, chart: &LineChart) -> Option<Figur
 }
 
 fn bar_chart(groups: &[Group<'_>], measure: &Measure) -> BarChart {
-    let bar =
-        |run: &Run<'_>| Some(Bar { name: run.system.clone(), color: run.color, value: measure.value(run.result)? });
+    let bar = |run: &Run<'_>| {
+        Some(Bar { name: run.system.clone(), color: run.color, value: measure.spread(&run.repeats)?.median })
+    };
     let groups = groups
         .iter()
         .map(|group| BarGroup { title: group.workload.clone(), bars: group.runs.iter().filter_map(bar).collect() });

@@ -1,8 +1,11 @@
 //! Groups runs by their labels, which have the form `workload / system` or just `system`.
+//!
+//! Results with the same label and the same settings are repeats, and form one run.
 
 use sakia_admin::chart::PALETTE;
 
 use crate::error::BenchError;
+use crate::repeats::{distinct, median_run};
 use crate::result::RunResult;
 
 /// The runs of one workload, in the order in which they were given.
@@ -17,7 +20,9 @@ pub(super) struct Run<'a> {
     pub(super) system: String,
     /// An index into [`PALETTE`].
     pub(super) color: usize,
+    /// The median of the repeats, which the charts over time show.
     pub(super) result: &'a RunResult,
+    pub(super) repeats: Vec<&'a RunResult>,
 }
 
 impl<'a> Group<'a> {
@@ -47,31 +52,35 @@ pub(super) fn group_runs(results: &[RunResult]) -> Result<Vec<Group<'_>>, BenchE
             groups.len() - 1
         });
         let runs = &mut groups[index].runs;
+        if let Some(run) = runs.iter_mut().find(|run| is_repeat(run.result, result)) {
+            run.repeats.push(result);
+            run.result = median_run(run.repeats.iter().copied());
+            continue;
+        }
         let mut system = name.clone();
         let mut repetition = 1;
         while runs.iter().any(|run| run.system == system) {
             repetition += 1;
             system = format!("{name} #{repetition}");
         }
-        runs.push(Run { system, color: runs.len() % PALETTE.len(), result });
+        runs.push(Run { system, color: runs.len() % PALETTE.len(), result, repeats: vec![result] });
     }
     assign_colors_by_system(&mut groups);
     Ok(groups)
 }
 
-pub(super) fn all_runs<'a>(groups: &'a [Group<'a>]) -> impl Iterator<Item = &'a Run<'a>> + Clone {
-    groups.iter().flat_map(|group| &group.runs)
+fn is_repeat(first: &RunResult, second: &RunResult) -> bool {
+    // The rate of a search is its result.
+    let settings = |run: &RunResult| {
+        let mut settings = run.settings.clone();
+        settings.retain(|key, _| key != "rate" || run.rate_steps.is_empty());
+        settings
+    };
+    first.label == second.label && first.command == second.command && settings(first) == settings(second)
 }
 
-/// Returns the items without repetitions, in the order of their first occurrences.
-pub(crate) fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
-    let mut seen = Vec::new();
-    for item in items {
-        if !seen.contains(&item) {
-            seen.push(item);
-        }
-    }
-    seen
+pub(super) fn all_runs<'a>(groups: &'a [Group<'a>]) -> impl Iterator<Item = &'a Run<'a>> + Clone {
+    groups.iter().flat_map(|group| &group.runs)
 }
 
 /// Replaces the characters that an XML document must not contain, even escaped, with spaces.

@@ -9,7 +9,7 @@
 
 mod figures;
 mod groups;
-mod measures;
+pub(crate) mod measures;
 mod page;
 mod tables;
 #[cfg(test)]
@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 
 use sakia_io::user_file;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 pub(crate) use self::figures::{CPU_AXIS, Figure, THROUGHPUT_AXIS, add_curve, figure};
-pub(crate) use self::groups::distinct;
 pub(crate) use self::measures::MB;
 pub use self::page::fill_template;
 pub(crate) use self::tables::{Notice, RunName};
@@ -33,7 +33,7 @@ use crate::result::{FORMAT_VERSION, RunResult};
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReportArgs {
     /// Result files that were written with --json. Runs with labels of the form `WORKLOAD / SYSTEM` are grouped by
-    /// workload.
+    /// workload, and runs with the same label and settings are repeats.
     #[arg(required = true, value_name = "RUN.json")]
     pub runs: Vec<PathBuf>,
     /// The HTML file to write.
@@ -53,7 +53,7 @@ pub struct ReportArgs {
 /// [`BenchError::Invalid`] if a result file is unreadable, malformed or of another format version, or if it would be
 /// overwritten. Nothing is written in that case.
 pub fn run(args: &ReportArgs, print: impl Fn(&str) -> Result<(), BenchError>) -> Result<(), BenchError> {
-    let runs = args.runs.iter().map(|path| read_result(path)).collect::<Result<Vec<_>, _>>()?;
+    let runs = args.runs.iter().map(|path| read_results(path)).collect::<Result<Vec<_>, _>>()?.concat();
     let mut files = vec![(&args.output, render(&runs)?)];
     if let Some(path) = &args.headline {
         files.push((path, headline_svg(&runs)?));
@@ -105,17 +105,17 @@ pub fn tail_latency_svg(runs: &[RunResult]) -> Result<String, BenchError> {
 /// The maximum size of a result file, which grows with the duration of its run.
 const RESULT_BYTES_MAX: u64 = 256 << 20;
 
-/// Reads a result file. A run without a label is named after its file.
-fn read_result(path: &Path) -> Result<RunResult, BenchError> {
+/// Reads the file of a run or of a comparison. A run without a label is named after its file.
+fn read_results(path: &Path) -> Result<Vec<RunResult>, BenchError> {
     let name = path.display();
     let json =
         fs::File::open(path).and_then(|file| user_file::decode(&user_file::read_at_most(file, RESULT_BYTES_MAX)?));
     let json = json.map_err(|error| BenchError::Invalid(format!("failed to read {name}: {error}")))?;
-    let mut result = parse_result(json.as_bytes()).map_err(|reason| BenchError::Invalid(format!("{name} {reason}")))?;
-    if result.label.trim().is_empty() {
-        result.label = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let mut runs = parse_results(json.as_bytes()).map_err(|reason| BenchError::Invalid(format!("{name} {reason}")))?;
+    for run in runs.iter_mut().filter(|run| run.label.trim().is_empty()) {
+        run.label = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     }
-    Ok(result)
+    Ok(runs)
 }
 
 /// The reason why a file is not a usable result. The message follows the name of the file.
@@ -127,16 +127,23 @@ enum ParseError {
     OtherVersion(u32),
 }
 
-fn parse_result(json: &[u8]) -> Result<RunResult, ParseError> {
+fn parse_results(json: &[u8]) -> Result<Vec<RunResult>, ParseError> {
     #[derive(Deserialize)]
     #[serde(expecting = "a JSON object")]
     struct Header {
         format_version: u32,
+        runs: Option<IgnoredAny>,
+    }
+
+    #[derive(Deserialize)]
+    struct Comparison {
+        runs: Vec<RunResult>,
     }
 
     // The version is checked first, because the other fields of another version would only give a confusing error.
-    match serde_json::from_slice::<Header>(json)?.format_version {
-        FORMAT_VERSION => Ok(serde_json::from_slice(json)?),
-        other => Err(ParseError::OtherVersion(other)),
+    match serde_json::from_slice(json)? {
+        Header { format_version: FORMAT_VERSION, runs: None } => Ok(vec![serde_json::from_slice(json)?]),
+        Header { format_version: FORMAT_VERSION, .. } => Ok(serde_json::from_slice::<Comparison>(json)?.runs),
+        Header { format_version, .. } => Err(ParseError::OtherVersion(format_version)),
     }
 }

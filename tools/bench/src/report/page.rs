@@ -6,10 +6,11 @@ use sakia_admin::format::quantity;
 use serde::Serialize;
 
 use super::figures::{self, Figure};
-use super::groups::{Group, all_runs, distinct};
+use super::groups::{Group, all_runs};
 use super::measures;
 use super::tables::{self, Notice, RunName, Settings, Summary, Values};
 use crate::error::BenchError;
+use crate::repeats::distinct;
 
 /// The variables of the template.
 #[derive(Serialize)]
@@ -78,7 +79,7 @@ fn style_sheet() -> String {
 }
 
 fn subtitle(groups: &[Group<'_>]) -> String {
-    let mut text = quantity(all_runs(groups).count(), "run");
+    let mut text = quantity(all_runs(groups).map(|run| run.repeats.len()).sum::<usize>(), "run");
     if groups.len() > 1 {
         text += &format!(" of {}", quantity(groups.len(), "workload"));
     }

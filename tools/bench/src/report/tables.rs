@@ -6,9 +6,10 @@ use sakia_admin::format::{self, quantity};
 use serde::Serialize;
 
 use super::figures::warmup_seconds;
-use super::groups::{Group, Run, all_runs, distinct};
+use super::groups::{Group, Run, all_runs};
 use super::measures::{self, Measure};
-use crate::result::{EarlyEnd, RunResult, Verification};
+use crate::repeats::distinct;
+use crate::result::{RunResult, Verification};
 use crate::units::to_f64;
 
 /// The number of pauses that the notice of a run describes.
@@ -42,13 +43,19 @@ impl Values {
         runs: impl IntoIterator<Item = &'a Run<'a>>,
         value: impl Fn(&RunResult) -> Option<String>,
     ) -> Option<Self> {
-        let values: Vec<_> = runs.into_iter().map(|run| value(run.result)).collect();
+        Self::new(name, unit, runs.into_iter().map(|run| value(run.result)).collect())
+    }
+
+    fn new(name: &str, unit: &'static str, values: Vec<Option<String>>) -> Option<Self> {
         values.iter().any(Option::is_some).then(|| Self { name: name.to_owned(), unit, values })
     }
 }
 
 pub(super) fn measure<'a>(measures: &[Measure], runs: impl Iterator<Item = &'a Run<'a>> + Clone) -> Vec<Values> {
-    let values = |measure: &Measure| Values::collect(measure.name, measure.unit, runs.clone(), |run| measure.text(run));
+    let values = |measure: &Measure| {
+        let texts = runs.clone().map(|run| Some(measure.spread(&run.repeats)?.to_string()));
+        Values::new(measure.name, measure.unit, texts.collect())
+    };
     measures.iter().filter_map(values).collect()
 }
 
@@ -73,7 +80,7 @@ pub(super) fn summary(groups: &[Group<'_>]) -> Summary {
         group.runs.iter().enumerate().map(|(index, run)| SummaryRow {
             workload: (index == 0).then(|| group.workload.clone()),
             run: RunName::of(run),
-            is_verified: run.result.verification.as_ref().map(|verification| violations(verification).is_empty()),
+            is_verified: run.result.verification.as_ref().map(|_| run.repeats.iter().all(|it| failure(it).is_none())),
         })
     });
     Summary { columns: measure(measures::SUMMARY, all_runs(groups)), rows: rows.collect() }
@@ -81,7 +88,10 @@ pub(super) fn summary(groups: &[Group<'_>]) -> Summary {
 
 /// Returns every result of `runs`, with one row per quantity.
 pub(super) fn details(runs: &[Run<'_>]) -> Vec<Values> {
-    let mut rows = measure(measures::DETAILS, runs.iter());
+    let has_repeats = runs.iter().any(|run| run.repeats.len() > 1);
+    let repeats = runs.iter().map(|run| has_repeats.then(|| run.repeats.len().to_string()));
+    let mut rows = Vec::from_iter(Values::new("Repeats", "", repeats.collect()));
+    rows.extend(measure(measures::DETAILS, runs.iter()));
     rows.extend(counts(runs, "requests", |result| Some(&result.brokers.as_ref()?.bucket_requests)));
     rows.extend(counts(runs, "errors", |result| Some(&result.errors)));
     let verified = |name, count: fn(&Verification) -> u64| {
@@ -165,10 +175,9 @@ fn describe_environment(result: &RunResult) -> [String; 4] {
     let machine = &result.machine;
     let product = if ["", "unknown"].contains(&cluster.product.as_str()) { "Unidentified" } else { &cluster.product };
     let version = cluster.version.as_ref().map(|version| format!(" {version}")).unwrap_or_default();
-    let memory_gib = format::number(to_f64(machine.memory_bytes) / f64::from(1 << 30));
     [
-        format!("{product}{version}, {}", quantity(cluster.brokers, "broker")),
-        format!("{} ({}), {memory_gib} GiB", quantity(machine.cpus, "CPU"), machine.cpu_model),
+        format!("{product}{version}, {}", cluster.hardware()),
+        machine.to_string(),
         machine.kernel.clone(),
         result.tool_version.clone(),
     ]
@@ -187,8 +196,9 @@ pub(super) fn notices(groups: &[Group<'_>]) -> Vec<Notice> {
     let mut notices: Vec<Notice> = Vec::new();
     for group in groups {
         for run in &group.runs {
-            let failures = failure(run.result).into_iter().map(|text| (true, text));
-            for (is_failure, text) in failures.chain(warnings(run.result).into_iter().map(|text| (false, text))) {
+            let failures = run.repeats.iter().filter_map(|result| failure(result)).map(|text| (true, text));
+            let warnings = run.repeats.iter().flat_map(|result| warnings(result)).map(|text| (false, text));
+            for (is_failure, text) in distinct(failures.chain(warnings)) {
                 match notices.iter_mut().find(|notice| notice.text == text) {
                     Some(notice) => notice.runs.push(group.full_name(run)),
                     None => notices.push(Notice { is_failure, text, runs: vec![group.full_name(run)] }),
@@ -228,10 +238,7 @@ fn failure(result: &RunResult) -> Option<String> {
 }
 
 fn warnings(result: &RunResult) -> Vec<String> {
-    let mut warnings = result.warnings.clone();
-    if result.early_end == Some(EarlyEnd::Interrupted) {
-        warnings.push("The run was interrupted before its planned end.".to_owned());
-    }
+    let mut warnings = Vec::from_iter(result.caveats());
     if !result.pauses.is_empty() {
         let origin = warmup_seconds(result);
         let pauses = result.pauses.iter().take(LISTED_PAUSES_MAX).map(|pause| {

@@ -2,11 +2,12 @@ use std::collections::BTreeMap;
 
 use sakia_admin::chart::{self, PALETTE};
 
-use super::groups::{distinct, group_runs};
+use super::groups::group_runs;
 use super::*;
+use crate::repeats::distinct;
 use crate::result::{
-    BrokerUsage, ClusterInfo, IntervalSummary, Latency, MachineInfo, Pause, RateStep, SeriesPoint, StreamSummary,
-    Verification,
+    BrokerUsage, ClusterInfo, EarlyEnd, IntervalSummary, Latency, MachineInfo, Pause, RateStep, SeriesPoint,
+    StreamSummary, Verification,
 };
 
 /// Returns an end-to-end run with every optional part. It has 2 s of warm-up and then moves 2 GB in 10 s.
@@ -85,10 +86,30 @@ fn names_and_colors(labels: &[&str]) -> Vec<String> {
 #[test]
 fn runs_are_grouped_by_workload_and_systems_keep_their_color() {
     let labels = ["30 MB/s / Sakia", "wide / Kafka", "30 MB/s / Kafka", "wide / Sakia", "wide / Sakia", "Kafka", " "];
-    let expected =
-        ["30 MB/s: Sakia=0, Kafka=1", "wide: Kafka=1, Sakia=0, Sakia #2=2", "Other runs: Kafka=1, Unnamed=3"];
+    let expected = ["30 MB/s: Sakia=0, Kafka=1", "wide: Kafka=1, Sakia=0", "Other runs: Kafka=1, Unnamed=2"];
     assert_eq!(names_and_colors(&labels), expected);
     assert_eq!(names_and_colors(&["before", "after"]), [": before=0, after=1"]);
+}
+
+#[test]
+fn repeats_have_a_median_and_a_range_but_other_settings_are_another_run() {
+    let mut runs = full_runs(&["Kafka"; 4]);
+    for (run, rate) in runs.iter_mut().zip([100e6, 400e6, 300e6]) {
+        run.produce.as_mut().unwrap().bytes_per_second = rate;
+    }
+    assert!(body(&runs[..3]).contains("<td>300 (100–400)</td>") && !body(&runs[..3]).contains("Kafka #2"));
+    runs[3].settings.insert("acks".to_owned(), "1".to_owned());
+    assert!(body(&runs).contains("Kafka #2"));
+}
+
+#[test]
+fn run_that_the_byte_limit_has_cut_short_gets_a_notice() {
+    let mut runs = full_runs(&["cut", "whole"]);
+    runs[0].early_end = Some(EarlyEnd::ByteLimit);
+    runs[0].rate_steps.clear();
+    runs[0].settings.insert("duration".to_owned(), "8s".to_owned());
+    let page = body(&runs);
+    assert!(page.contains("--max-bytes ended the run before its duration of 8s") && page.contains("Measured time"));
 }
 
 #[test]
@@ -156,7 +177,7 @@ fn missing_measurements_leave_out_their_charts_and_columns() {
         let consume = Some(IntervalSummary { bytes_per_second: 1e6, ..IntervalSummary::default() });
         *point = SeriesPoint { seconds: point.seconds, consume, ..SeriesPoint::default() };
     }
-    let page = body(&[run.clone(), run]);
+    let page = body(&[RunResult { label: "b".to_owned(), ..run.clone() }, run]);
     assert_eq!(figure_titles(&page), ["Throughput", "Generator CPU", "Consume throughput", "Generator CPU"]);
     assert!(!page.contains("Produce p99") && !page.contains("Broker CPU") && !page.contains("Verification"));
 }
@@ -186,11 +207,18 @@ fn empty_and_extreme_results_are_rendered() {
 #[test]
 fn all_text_from_a_result_is_escaped() {
     let text = || "<x>\"&".to_owned();
+    let machine = MachineInfo { cpu_model: text() + "\u{1b}", cpus: 1, memory_bytes: 1, kernel: text() };
     let hostile = |label: String| RunResult {
         started_at: text().repeat(2),
         tool_version: text(),
-        cluster: ClusterInfo { product: text(), version: Some(text()), cluster_id: Some(text()), brokers: 1 },
-        machine: MachineInfo { cpu_model: text() + "\u{1b}", cpus: 1, memory_bytes: 1, kernel: text() },
+        cluster: ClusterInfo {
+            product: text(),
+            version: Some(text()),
+            cluster_id: Some(text()),
+            brokers: 1,
+            machines: vec![machine.clone()],
+        },
+        machine: machine.clone(),
         settings: BTreeMap::from([(text(), text()), (text().repeat(2), label.clone())]),
         pauses: vec![Pause { cause: text(), ..Pause::default() }],
         errors: BTreeMap::from([(text(), 1)]),
@@ -266,12 +294,12 @@ fn headline_bars_are_proportional_to_throughput() {
 #[test]
 fn unusable_files_are_rejected_with_the_reason() {
     let json = serde_json::to_vec(&full_run("a")).unwrap();
-    assert_eq!(parse_result(&json).unwrap(), full_run("a"));
-    let reason = |json: &[u8]| parse_result(json).unwrap_err().to_string();
+    assert_eq!(parse_results(&json).unwrap(), [full_run("a")]);
+    let reason = |json: &[u8]| parse_results(json).unwrap_err().to_string();
     assert!(reason(br#"{"format_version": 2, "label": []}"#).starts_with("has format version 2"));
     for json in [&json[..json.len() / 2], b"", b"{}", b"7", br#"{"format_version": 1}"#] {
         assert!(reason(json).starts_with("is not a result"));
     }
-    let error = read_result(Path::new("/nonexistent/run.json")).unwrap_err();
+    let error = read_results(Path::new("/nonexistent/run.json")).unwrap_err();
     assert!(matches!(error, BenchError::Invalid(message) if message.contains("/nonexistent/run.json")));
 }

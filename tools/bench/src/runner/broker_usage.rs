@@ -1,4 +1,4 @@
-//! Measures the CPU time, bucket requests and cost of Sakia brokers from their metrics.
+//! Measures the CPU time, bucket requests and cost of brokers, from their metrics or from `/proc`.
 //!
 //! Each broker is scraped by a thread of its own, so that a broker that does not respond delays neither the load nor
 //! the other scrapes. The usage between two instants is interpolated between the neighboring scrapes.
@@ -7,9 +7,10 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use sakia_client::Connector;
 use sakia_client::metrics::{self, MetricsSource, START_TIME};
-use sakia_client::{ClientError, Connector};
 
+use crate::cpu_time::ProcessTimes;
 use crate::result::BrokerUsage;
 use crate::units::{to_f64, to_u64};
 
@@ -27,6 +28,37 @@ const REQUESTS: [(&str, &str); 5] = [
     ("LIST", "sakia_wal_list_requests_total"),
     ("DELETE", "sakia_wal_delete_requests_total"),
 ];
+
+/// Where the usage of a broker is read.
+pub(super) enum UsageSource {
+    Metrics(MetricsSource),
+    /// The ID of a process on this machine, which shows only its CPU time.
+    Process(u32),
+}
+
+impl UsageSource {
+    fn name(&self) -> String {
+        match self {
+            Self::Metrics(source) => format!("at {source}"),
+            Self::Process(id) => format!("with the process ID {id}"),
+        }
+    }
+
+    fn read(&self, connector: &Connector) -> Result<Scrape, String> {
+        match self {
+            Self::Metrics(source) => {
+                let families = [&[CPU, START_TIME, DOLLARS][..], &REQUESTS.map(|(_, name)| name)].concat();
+                let page = source.read(connector, &families).map_err(|error| error.to_string())?;
+                Scrape::parse(&page).ok_or_else(|| format!("{source} does not report {CPU}"))
+            }
+            Self::Process(id) => {
+                let times = ProcessTimes::read(*id).ok_or_else(|| format!("the process {id} has exited"))?;
+                let counters = Counters { cpu_seconds: times.own.as_secs_f64(), ..Counters::default() };
+                Ok(Scrape { counters, ..Scrape::default() })
+            }
+        }
+    }
+}
 
 /// The counters of a broker, or a sum or difference of them.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
@@ -63,11 +95,12 @@ struct Scrape {
 }
 
 impl Scrape {
-    fn parse(page: &str) -> Self {
+    /// Returns `None` if the page lacks the CPU time.
+    fn parse(page: &str) -> Option<Self> {
         let mut scrape = Self::default();
+        scrape.counters.cpu_seconds = metrics::samples(page).find(|sample| sample.family == CPU)?.value;
         for sample in metrics::samples(page) {
             match sample.family {
-                CPU => scrape.counters.cpu_seconds = sample.value,
                 START_TIME => scrape.start_time = sample.value,
                 DOLLARS if !OTHER_CAUSES.contains(&sample.label("cause")) => {
                     scrape.counters.dollars += sample.value;
@@ -81,13 +114,13 @@ impl Scrape {
                 }
             }
         }
-        scrape
+        Some(scrape)
     }
 }
 
 /// The usage of one broker since its first scrape, across restarts.
 struct BrokerHistory {
-    /// The address or URL from which the metrics are read.
+    /// The words that follow "the broker" in a warning.
     source: String,
     /// The cumulative usage at each successful scrape. It is never empty, and has one entry per point of the series.
     totals: Vec<(Instant, Counters)>,
@@ -98,14 +131,12 @@ struct BrokerHistory {
 }
 
 impl BrokerHistory {
-    fn new(source: &str, time: Instant, page: &str) -> Self {
+    fn new(source: &str, time: Instant, latest: Scrape) -> Self {
         let totals = vec![(time, Counters::default())];
-        let latest = Scrape::parse(page);
         Self { source: source.to_owned(), totals, latest, has_restarted: false, is_unreachable: false }
     }
 
-    fn add(&mut self, time: Instant, page: &str) {
-        let scrape = Scrape::parse(page);
+    fn add(&mut self, time: Instant, scrape: Scrape) {
         let has_restarted = scrape.start_time != self.latest.start_time
             || scrape.counters.cpu_seconds < self.latest.counters.cpu_seconds;
         let used = if has_restarted { scrape.counters } else { scrape.counters.since(self.latest.counters) };
@@ -134,22 +165,19 @@ pub(super) struct UsageMonitor {
 
 impl UsageMonitor {
     /// Scrapes every broker once, and fails if one of them does not respond.
-    pub(super) fn start(connector: &Connector, sources: Vec<MetricsSource>) -> Result<Self, ClientError> {
+    pub(super) fn start(connector: &Connector, sources: Vec<UsageSource>) -> Result<Self, String> {
         let mut scrapers = Vec::new();
-        let families: Vec<&str> =
-            [CPU, START_TIME, DOLLARS].into_iter().chain(REQUESTS.map(|(_, name)| name)).collect();
         for source in sources {
-            let page = source.read(connector, &families)?;
-            let mut history = BrokerHistory::new(&source.to_string(), Instant::now(), &page);
+            let first = source.read(connector)?;
+            let mut history = BrokerHistory::new(&source.name(), Instant::now(), first);
             let (trigger, triggers) = sync_channel(1);
             let connector = connector.clone();
-            let families = families.clone();
             let thread = thread::spawn(move || {
                 for () in triggers {
-                    let page = source.read(&connector, &families);
-                    history.is_unreachable = page.is_err();
-                    if let Ok(page) = page {
-                        history.add(Instant::now(), &page);
+                    let scrape = source.read(&connector);
+                    history.is_unreachable = scrape.is_err();
+                    if let Ok(scrape) = scrape {
+                        history.add(Instant::now(), scrape);
                     }
                 }
                 history
@@ -206,7 +234,7 @@ impl UsageHistory {
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         self.brokers.iter().filter(|broker| broker.has_restarted || broker.is_unreachable).map(|broker| {
             let event = if broker.has_restarted { "restarted" } else { "stopped responding" };
-            format!("The broker at {} {event}, so the brokers' CPU time and cost may be too low.", broker.source)
+            format!("The broker {} {event}, so the brokers' CPU time and cost may be too low.", broker.source)
         })
     }
 }
@@ -228,8 +256,10 @@ mod tests {
 
     /// Returns the history of a broker that is scraped once per second.
     fn history(start: Instant, pages: &[String]) -> BrokerHistory {
-        let mut history = BrokerHistory::new("url", start, &pages[0]);
-        (1..).zip(&pages[1..]).for_each(|(second, page)| history.add(start + SECOND * second, page));
+        let mut history = BrokerHistory::new("url", start, Scrape::parse(&pages[0]).unwrap());
+        (1..)
+            .zip(&pages[1..])
+            .for_each(|(second, page)| history.add(start + SECOND * second, Scrape::parse(page).unwrap()));
         history
     }
 
@@ -244,6 +274,11 @@ mod tests {
         assert_eq!(history.usage(start, SECOND, 0).dollars_per_gb, None);
         assert_eq!(history.cores(start + SECOND * 5, SECOND), Some(0.0));
         assert_eq!(history.warnings().count(), 0);
+    }
+
+    #[test]
+    fn page_without_the_cpu_time_is_no_measurement() {
+        assert!(Scrape::parse("jvm_threads_current 80\n").is_none());
     }
 
     #[test]

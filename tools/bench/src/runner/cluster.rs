@@ -1,10 +1,12 @@
 //! Inspects the cluster under test, and creates and deletes the benchmark's topics.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use sakia_client::{Bootstrap, BrokerAddress, Client, ClusterClient, NewTopic, check, metrics};
 use sakia_protocol::messages::metadata::MetadataResponseBroker;
 
+use super::{CLEANUP_FAILED, local_broker, machine};
 use crate::error::BenchError;
 use crate::result::ClusterInfo;
 use crate::workload::{ByteLimit, TopicSpec};
@@ -28,6 +30,18 @@ fn broker_config(client: &Client, brokers: &[MetadataResponseBroker], key: &str)
     brokers.iter().find_map(configs)?.remove(key)
 }
 
+fn find_processes(client: &Client, brokers: &[BrokerAddress]) -> Option<Vec<u32>> {
+    let find = |address: &BrokerAddress| {
+        let dirs = client.connect_to(address).ok()?.describe_log_dirs(Some(Vec::new())).ok()?;
+        local_broker::find(address, &Vec::from_iter(dirs.into_iter().map(|dir| PathBuf::from(dir.log_dir))))
+    };
+    let mut ids: Vec<u32> = brokers.iter().map(find).collect::<Option<_>>()?;
+    // One process can run several brokers.
+    ids.sort_unstable();
+    ids.dedup();
+    Some(ids)
+}
+
 /// A connection to the cluster under test.
 pub(crate) struct Cluster {
     client: Client,
@@ -37,6 +51,8 @@ pub(crate) struct Cluster {
     pub(super) info: ClusterInfo,
     /// The brokers whose metrics can be read, and the others. It is `None` if the cluster is not Sakia.
     pub(super) sakia: Option<metrics::ClusterMetrics>,
+    /// The process IDs of another product's brokers, if all of them run on this machine.
+    pub(super) processes: Option<Vec<u32>>,
 }
 
 impl Cluster {
@@ -44,20 +60,26 @@ impl Cluster {
         let mut client = bootstrap.connect()?;
         let metadata = client.metadata(Some(&[]))?;
         let sakia = if broker_config(&client, &metadata.brokers, SAKIA_KEY).is_some() {
-            Some(metrics::collect(&mut client, Some(&["sakia_build_info"]))?)
+            Some(metrics::collect(&mut client, Some(&["sakia_build_info", machine::METRICS_PREFIX]))?)
         } else {
             None
         };
         let advertised = metadata.brokers.iter().map(BrokerAddress::of).collect::<Result<Vec<_>, _>>()?;
+        let processes = if sakia.is_none() { find_processes(&client, &advertised) } else { None };
+        let machines = match &sakia {
+            Some(sakia) => sakia.brokers.iter().filter_map(|broker| machine::from_metrics(&broker.page)).collect(),
+            None => processes.iter().flatten().filter_map(|id| local_broker::machine_of(*id)).collect(),
+        };
         let info = ClusterInfo {
             product: if sakia.is_some() { "Sakia" } else { "unknown" }.to_owned(),
             version: sakia.as_ref().and_then(|sakia| metrics::version_in(&sakia.brokers.first()?.page)),
             cluster_id: metadata.cluster_id,
             brokers: metadata.brokers.len(),
+            machines,
         };
         let mut bootstrap = bootstrap.clone();
         bootstrap.addresses.extend(advertised);
-        Ok(Self { client, bootstrap, brokers: metadata.brokers, info, sakia })
+        Ok(Self { client, bootstrap, brokers: metadata.brokers, info, sakia, processes })
     }
 
     /// Fills in the settings of new topics that depend on the cluster.
@@ -133,7 +155,7 @@ impl Topics {
         self.bootstrap.connect().and_then(|mut client| client.delete_topics(&created)).map_err(|error| {
             let names = created.join(" ");
             let servers = Vec::from_iter(self.bootstrap.addresses.iter().map(ToString::to_string)).join(",");
-            format!("Failed to delete the benchmark's topics ({error}). Run `sakia topic delete -b {servers} {names}`.")
+            format!("{CLEANUP_FAILED} the benchmark's topics ({error}). Run `sakia topic delete -b {servers} {names}`.")
         })
     }
 }

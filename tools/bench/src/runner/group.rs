@@ -6,6 +6,7 @@ use sakia_client::{Bootstrap, Client, ClientError, ClusterClient, share_groups};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::client::SHARE;
 
+use super::CLEANUP_FAILED;
 use crate::error::BenchError;
 
 /// How long a cluster may take to create its offsets topic or to load a group.
@@ -49,7 +50,7 @@ impl Group {
             Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => Ok(()),
             result => result,
         });
-        deleted.map_err(|error| format!("Failed to delete the benchmark's group ({error}). Use another --group next."))
+        deleted.map_err(|error| format!("{CLEANUP_FAILED} the benchmark's group ({error}). Use another --group next."))
     }
 }
 

@@ -1,26 +1,35 @@
-//! Describes the machine that generates the load.
+//! Describes the machine that generates the load, and those of the brokers.
 
-use std::fs;
 use std::num::NonZero;
 
-use crate::result::MachineInfo;
+use procfs::{Current, Meminfo};
+use sakia_client::metrics;
+use usize_cast::IntoUsize;
 
-/// Reads the description from `/proc`. What cannot be read stays empty.
+use crate::result::MachineInfo;
+use crate::units::to_u64;
+
+/// The prefix of the metrics in which a Sakia broker describes its machine.
+pub(super) const METRICS_PREFIX: &str = "sakia_host_";
+
+/// Describes this machine. What cannot be read stays empty.
 pub(crate) fn describe() -> MachineInfo {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let cpuinfo = read("/proc/cpuinfo");
-    let meminfo = read("/proc/meminfo");
-    let memory_kib = field(&meminfo, "MemTotal").and_then(|text| text.strip_suffix(" kB")?.parse::<u64>().ok());
     MachineInfo {
-        // ARM kernels report no model name.
-        cpu_model: field(&cpuinfo, "model name").unwrap_or(std::env::consts::ARCH).to_owned(),
+        cpu_model: sakia_io::host::cpu_model(),
         cpus: std::thread::available_parallelism().map_or(1, NonZero::get),
-        memory_bytes: memory_kib.unwrap_or(0) * 1024,
-        kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
+        memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total),
+        kernel: sakia_io::host::kernel_release(),
     }
 }
 
-fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let mut fields = text.lines().filter_map(|line| line.split_once(':'));
-    fields.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim())
+/// Returns the machine that a page of metrics describes, if it does.
+pub(super) fn from_metrics(page: &str) -> Option<MachineInfo> {
+    let sample = |name| metrics::samples(page).find(|sample| sample.family.strip_prefix(METRICS_PREFIX) == Some(name));
+    let info = sample("info")?;
+    Some(MachineInfo {
+        cpu_model: info.label("cpu_model").to_owned(),
+        cpus: to_u64(sample("cpus")?.value).into_usize(),
+        memory_bytes: to_u64(sample("memory_bytes")?.value),
+        kernel: info.label("kernel").to_owned(),
+    })
 }

@@ -7,6 +7,7 @@ mod bottleneck;
 mod broker_usage;
 mod cluster;
 mod group;
+mod local_broker;
 pub(crate) mod machine;
 mod phase;
 mod rate_search;
@@ -23,7 +24,7 @@ use sakia_client::Bootstrap;
 use sakia_client::metrics::{MetricsSource, MissingReason};
 
 pub(crate) use self::bottleneck::SATURATED_UTILIZATION;
-use self::broker_usage::UsageMonitor;
+use self::broker_usage::{UsageMonitor, UsageSource};
 pub(crate) use self::cluster::FREE_SPACE_DIVISOR;
 use self::cluster::{Cluster, Topics};
 use self::group::Group;
@@ -36,6 +37,9 @@ use crate::result::{ClusterInfo, EarlyEnd, FORMAT_VERSION, RateStep, RunResult, 
 use crate::settings::{self, Mode};
 use crate::units::{exact_duration, per_second, to_f64, to_u64};
 use crate::workload::{Backlog, ByteLimit, Workload};
+
+/// How the warning about topics or a group that a run has left behind begins.
+pub(crate) const CLEANUP_FAILED: &str = "Failed to delete";
 
 /// How often the size of a backlog is checked while it is being written.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -56,7 +60,7 @@ pub struct RunOptions {
     /// Searches for the highest steady rate with this p99 latency, instead of using the workload's rate. The warm-up
     /// and the duration then apply to each rate.
     pub find_max: Option<Duration>,
-    /// The metrics URL of each Sakia broker. If this is empty, metrics are read from the Kafka listeners.
+    /// The metrics URL of each broker. If this is empty, Sakia's metrics are read from the Kafka listeners.
     pub metrics_urls: Vec<String>,
     /// Setting this ends the run early, with a result.
     pub interrupt: Arc<AtomicBool>,
@@ -115,6 +119,7 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
         None
     });
     let (load, timeline) = start_load(&options.bootstrap, &setup.topics, workload)?;
+    monitor.as_ref().inspect(|monitor| monitor.scrape());
     let mut sampler = Sampler {
         load,
         workload,
@@ -274,15 +279,24 @@ fn start_load(bootstrap: &Bootstrap, topics: &Topics, workload: &Workload) -> Re
     Ok((load, timeline))
 }
 
-/// Starts to scrape the brokers if the cluster is Sakia. The error is a warning, because the run works without them.
+/// Starts to measure the brokers, if they are Sakia's, have metrics URLs or run on this machine. The error is a warning,
+/// because the run works without them.
 fn start_monitor(options: &RunOptions, cluster: &Cluster) -> Result<Option<UsageMonitor>, String> {
     const MISSING: &str = "The brokers' CPU time and cost are missing";
-    let sources = match &cluster.sakia {
-        _ if !options.metrics_urls.is_empty() => options.metrics_urls.iter().cloned().map(MetricsSource::Url).collect(),
-        None => return Ok(None),
+    let sources = match (&cluster.sakia, &cluster.processes) {
+        _ if (1..cluster.info.brokers).contains(&options.metrics_urls.len()) => {
+            return Err(format!("{MISSING}, because --metrics must name all {} brokers.", cluster.info.brokers));
+        }
+        _ if !options.metrics_urls.is_empty() => {
+            options.metrics_urls.iter().cloned().map(MetricsSource::Url).map(UsageSource::Metrics).collect()
+        }
+        (None, None) => return Ok(None),
+        (None, Some(ids)) => ids.iter().copied().map(UsageSource::Process).collect(),
         // A fenced broker does no work for the benchmark.
-        Some(sakia) => match sakia.missing.iter().find(|broker| !matches!(broker.reason, MissingReason::Fenced)) {
-            None => sakia.brokers.iter().map(|broker| MetricsSource::Broker(broker.address.clone())).collect(),
+        (Some(sakia), _) => match sakia.missing.iter().find(|broker| !matches!(broker.reason, MissingReason::Fenced)) {
+            None => {
+                sakia.brokers.iter().map(|it| UsageSource::Metrics(MetricsSource::Broker(it.address.clone()))).collect()
+            }
             Some(broker) => return Err(format!("{MISSING} because of broker {}: {}.", broker.id, broker.reason)),
         },
     };

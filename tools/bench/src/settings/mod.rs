@@ -101,6 +101,11 @@ impl Settings {
         self.values.entry(key.name).or_default().push(value);
     }
 
+    /// Returns the layer of a command line with `--topic-config` for each of `configs`.
+    pub(crate) fn topic_configs(configs: Vec<String>) -> Self {
+        Self { file: None, values: (!configs.is_empty()).then_some(("topic-config", configs)).into_iter().collect() }
+    }
+
     /// Returns whether a key of `section` is set.
     pub(crate) fn has(&self, section: Section) -> bool {
         KEYS.iter().any(|key| key.section == section && self.values.contains_key(key.name))

@@ -92,7 +92,7 @@ pub(super) struct Advice {
 }
 
 impl Advice {
-    fn inconclusive(text: String) -> Self {
+    pub(super) fn inconclusive(text: String) -> Self {
         Self { verdict: Verdict::Inconclusive, text, properties: Properties::new() }
     }
 

@@ -4,14 +4,17 @@
 //! - `trial` measures one combination with the rate search of `--find-max`. `broker` runs its processes in the
 //!   directories and the bucket prefix of `scratch`, and `threads` finds the thread that saturated.
 //! - `advice` chooses the finalists and compares them with the defaults, unless `other_load` has found the host busy.
+//! - `calibration` measures what each part of a workload costs, instead of searching. [`HostProfile`] is its result.
 //! - `result` formats the summary, and `report` writes the HTML page.
 //!
 //! A sweep writes and deletes only below names that it has created, and its brokers never join or read another cluster.
 
 mod advice;
 mod broker;
+mod calibration;
 mod other_load;
 mod plan;
+mod profile;
 mod report;
 mod result;
 mod scratch;
@@ -29,9 +32,11 @@ use clap::{Arg, Args};
 use sakia_admin::format::{self, quantity};
 use sakia_admin::parse;
 use sakia_config::{CpuTopology, HostResources};
+use usize_cast::FromUsize;
 
-use self::broker::Bucket;
+use self::broker::{BROKERS_MAX, Bucket};
 use self::plan::Plan;
+pub use self::profile::{CpuCosts, HostProfile, Shape};
 pub use self::result::SweepResult;
 use self::result::Trial;
 use crate::cli::progress::Progress;
@@ -41,7 +46,7 @@ use crate::interrupt::watch_signals;
 use crate::settings::{Mode, Settings};
 
 pub(crate) const EXAMPLES: &str = "\
-Each trial runs a broker in new subdirectories of --log-dirs, and deletes them afterwards. The sweep
+Each trial runs brokers in new subdirectories of --log-dirs, and deletes them afterwards. The sweep
 chooses the rate, the duration and the replication factor, whatever the workload file says.
 
 Examples:
@@ -51,7 +56,9 @@ Examples:
   sakia bench sweep --log-dirs /mnt/a --p99 100ms --bucket s3://my-wal/scratch --report sweep.html
   # Compare two shard counts under a bundled workload.
   sakia bench sweep --log-dirs /mnt/a --p99 50ms --shards 4,8 --pinning on --budget 3m \\
-      --workload omb-100-partitions";
+      --workload omb-100-partitions
+  # Measure what batches, followers, consumers and TLS cost here, for `sakia cost model --host`.
+  sakia bench sweep --log-dirs /mnt/a,/mnt/b --calibrate host.json";
 
 type Properties = BTreeMap<String, String>;
 
@@ -81,8 +88,20 @@ pub struct SweepArgs {
     #[arg(long, value_name = "DIR,…", value_delimiter = ',', required = true)]
     log_dirs: Vec<PathBuf>,
     /// Limit on the p99 latency: from end to end, or of producing if the workload has no consumers
-    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
-    p99: Duration,
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, required_unless_present = "calibrate")]
+    p99: Option<Duration>,
+    /// Instead of searching for settings, measure the CPU time of many kinds of load, and write it to this file for
+    /// `sakia cost model --host`; only the options for records and --budget apply
+    #[arg(long, value_name = "FILE")]
+    #[arg(conflicts_with_all = ["p99", "shards", "pinning", "store_threads", "bucket", "replicas", "tls", "report"])]
+    calibrate: Option<PathBuf>,
+    /// Brokers in a trial, which share the CPUs and drives, and each have a replica of every partition
+    #[arg(long, value_name = "N", default_value = "1")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=u64::from_usize(BROKERS_MAX)))]
+    replicas: usize,
+    /// Use TLS for the clients and the followers
+    #[arg(long)]
+    tls: bool,
     /// Workload file in TOML, or the name of a bundled workload; options override its keys [default: LZ4 batches, with
     /// consumers]
     #[arg(short, long, value_name = "FILE|NAME")]
@@ -121,7 +140,10 @@ impl SweepArgs {
     pub fn new(log_dirs: Vec<PathBuf>, p99: Duration, bucket: Option<String>, budget: Duration) -> Self {
         Self {
             log_dirs,
-            p99,
+            p99: Some(p99),
+            calibrate: None,
+            replicas: 1,
+            tls: false,
             workload: None,
             shards: Vec::new(),
             pinning: vec![false, true],
@@ -168,6 +190,9 @@ pub(crate) fn workload_options() -> Vec<Arg> {
 pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), BenchError> {
     args.report.as_deref().map(|path| check_writable("--report", path)).transpose()?;
     let interrupt = watch_signals().map_err(|error| BenchError::with_context("failed to handle signals", error))?;
+    if let Some(path) = &args.calibrate {
+        return calibration::run(args, &host, path, &interrupt, print);
+    }
     measure(args, host, &interrupt, |result| {
         // A failure of one output does not suppress the other.
         let saved = args.report.as_ref().map_or(Ok(()), |path| {

@@ -91,13 +91,13 @@ impl fmt::Display for Combination {
 /// The division of the CPUs between the broker and the load generator, which also hosts the bundled bucket.
 pub(super) struct CpuDivision {
     all: CpuTopology,
-    broker: CpuList,
+    pub(super) broker: CpuList,
     pub(super) generator: CpuList,
 }
 
 impl CpuDivision {
     /// Gives the last quarter of the physical cores to the generator. A single core is shared.
-    fn new(all: &CpuTopology) -> Self {
+    pub(super) fn new(all: &CpuTopology) -> Self {
         let cores: BTreeSet<usize> = all.cpus().iter().map(|cpu| cpu.core).collect();
         let last: Vec<usize> = cores.iter().rev().take((cores.len() / 4).max(1)).copied().collect();
         let cpus_where = |is_last: bool| -> CpuList {
@@ -138,6 +138,9 @@ pub(super) struct Plan {
     /// The number of trials in all rounds, unless there are too few finalists.
     pub(super) trials_max: usize,
     pub(super) log_dirs: Vec<PathBuf>,
+    /// The number of brokers in a trial, each of which has a replica of every partition.
+    pub(super) replicas: usize,
+    pub(super) has_tls: bool,
     /// The load of every trial. Its warm-up and duration apply to each rate.
     pub(super) workload: Workload,
     pub(super) p99_limit: Duration,
@@ -150,12 +153,15 @@ pub(super) struct Plan {
 impl Plan {
     /// `free_bytes` is the free space of the fullest log directory.
     pub(super) fn new(args: &SweepArgs, host: Host, free_bytes: u64) -> Result<Self, BenchError> {
-        if args.p99.is_zero() {
+        let Some(p99_limit) = args.p99.filter(|limit| !limit.is_zero()) else {
             return Err(BenchError::invalid("--p99 must be greater than zero"));
+        };
+        if args.replicas > 1 && !args.pinning.contains(&false) {
+            return Err(BenchError::invalid(
+                "--pinning on is impossible with --replicas, whose brokers share the CPUs",
+            ));
         }
-        let prefixes = || INHERITED_KEYS.split(' ').chain(INHERITED_WAL_KEYS.split(' '));
-        let (mut properties, ignored): (Properties, Properties) =
-            host.properties.clone().into_iter().partition(|(key, _)| prefixes().any(|start| key.starts_with(start)));
+        let (mut properties, ignored) = shared_properties(args, &host, args.replicas)?;
         let cpus = CpuDivision::new(&host.cpus);
         let broker_resources = HostResources { cpus: cpus.broker.len().min(host.resources.cpus), ..host.resources };
         let defaults = broker_config(args, host.resources, properties.clone())?;
@@ -197,7 +203,7 @@ impl Plan {
 
         let partitions = u64::from_usize(workload.topics.count) * u64::from(workload.topics.partitions);
         let journals = u64::from_usize(shards_max * defaults.memory.default_journal_bytes(shards_max));
-        properties.extend(retention(free_bytes, journals, partitions)?);
+        properties.extend(retention(free_bytes / u64::from_usize(args.replicas), journals, partitions)?);
         // Retention does not bound the objects of the bundled bucket in time, or a topic with a retention of its own.
         let has_own_retention = ["retention.bytes", "segment.bytes", "internal.segment.bytes", "cleanup.policy"]
             .iter()
@@ -215,7 +221,9 @@ impl Plan {
             trials_max,
             log_dirs: args.log_dirs.clone(),
             workload,
-            p99_limit: args.p99,
+            replicas: args.replicas,
+            has_tls: args.tls,
+            p99_limit,
             properties,
             ignored_keys: ignored.into_keys().collect(),
         })
@@ -237,13 +245,30 @@ impl SweepArgs {
     }
 }
 
+/// Divides the user's config into the properties that `brokers` brokers on this host get, and the ignored ones.
+pub(super) fn shared_properties(
+    args: &SweepArgs,
+    host: &Host,
+    brokers: usize,
+) -> Result<(Properties, Properties), BenchError> {
+    let prefixes = || INHERITED_KEYS.split(' ').chain(INHERITED_WAL_KEYS.split(' '));
+    let (mut properties, ignored): (Properties, Properties) =
+        host.properties.clone().into_iter().partition(|(key, _)| prefixes().any(|start| key.starts_with(start)));
+    if brokers > 1 {
+        let share = HostResources { memory_bytes: host.resources.memory_bytes / brokers, ..host.resources };
+        let budget_bytes = broker_config(args, share, properties.clone())?.memory.budget_bytes;
+        properties.insert("memory.budget.bytes".to_owned(), budget_bytes.to_string());
+    }
+    Ok((properties, ignored))
+}
+
 /// Returns the config of a trial's broker with these properties, as far as it concerns threads and journals.
 fn broker_config(
     args: &SweepArgs,
     resources: HostResources,
     mut properties: Properties,
 ) -> Result<BrokerConfig, BenchError> {
-    properties.extend(super::broker::identity(0, 1));
+    properties.extend(super::broker::identity(1, "PLAINTEXT", 0, 1));
     if args.uploads() {
         properties.insert("remote.wal.storage.url".to_owned(), "s3://sweep".to_owned());
     }
@@ -271,7 +296,8 @@ fn candidates(
         let most = default_store_threads.max(2);
         store_threads = if args.uploads() { [Some(most / 2), Some(most)].into() } else { [None].into() };
     }
-    let pinning: BTreeSet<bool> = args.pinning.iter().copied().collect();
+    let pinning: BTreeSet<bool> =
+        args.pinning.iter().copied().filter(|is_pinned| !is_pinned || args.replicas == 1).collect();
     let mut combinations = Vec::new();
     for shards in shard_counts {
         for &is_pinned in &pinning {
@@ -285,8 +311,8 @@ fn candidates(
     combinations
 }
 
-/// Returns the user's workload, with defaults that can keep `shards` busy, as a load for one new broker.
-fn workload(args: &SweepArgs, shards: usize, generator_cpus: usize) -> Result<Workload, BenchError> {
+/// Returns the user's workload, with defaults that can keep `shards` busy, as a load for a new cluster.
+pub(super) fn workload(args: &SweepArgs, shards: usize, generator_cpus: usize) -> Result<Workload, BenchError> {
     let file = args.workload.as_deref().map(Settings::load).transpose()?.unwrap_or_default();
     let has_consumers =
         args.workload.is_none() || file.has(Section::Consumers) || args.settings.has(Section::Consumers);
@@ -305,9 +331,9 @@ fn workload(args: &SweepArgs, shards: usize, generator_cpus: usize) -> Result<Wo
     if !workload.topics.names.is_empty() || workload.backlog.is_some() || workload.verify {
         return Err(BenchError::invalid("the workload of a sweep cannot have the keys `topic`, `backlog` or `verify`"));
     }
-    workload.topics.replication_factor = Some(1);
+    workload.topics.replication_factor = args.replicas.try_into().ok();
     workload.topics.configs.remove("min.insync.replicas");
-    if args.uploads() {
+    if args.uploads() && args.replicas == 1 {
         // In the other mode, a partition without followers uploads nothing.
         workload.topics.configs.insert("remote.wal.ack".to_owned(), "object".to_owned());
     }
@@ -415,6 +441,15 @@ pub(super) mod tests {
             assert_eq!(counts, expected);
             assert!(counts.contains(&plan.defaults.store_threads));
         }
+    }
+
+    #[test]
+    fn replicas_share_the_memory_and_are_not_pinned() {
+        let plan = plan(8, 8, "--replicas 2 --shards 4 --bucket bundled --store-threads 1");
+        assert_eq!(trials(&plan), ["4 shards, not pinned, 1 store thread on 0-5"]);
+        assert_eq!(plan.properties["memory.budget.bytes"], (8_u64 << 30).to_string());
+        assert_eq!((plan.workload.topics.replication_factor, plan.workload.topics.configs.len()), (Some(2), 0));
+        assert!(plan_on(host(8, 8), "--replicas 2 --pinning on").is_err());
     }
 
     #[test]

@@ -6,7 +6,8 @@ use sakia_admin::format::quantity;
 
 use super::result::{COLUMNS, SweepResult, Trial};
 use crate::error::BenchError;
-use crate::report::{CPU_AXIS, Figure, MB, RunName, THROUGHPUT_AXIS, add_curve, distinct, figure, fill_template};
+use crate::repeats::distinct;
+use crate::report::{CPU_AXIS, Figure, MB, RunName, THROUGHPUT_AXIS, add_curve, figure, fill_template};
 
 pub(super) fn render(result: &SweepResult) -> Result<String, BenchError> {
     let note = format!("The highest steady rate with a p99 within {}, in the first round.", result.settings["p99"]);

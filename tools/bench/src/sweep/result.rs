@@ -12,7 +12,8 @@ use super::advice::{self, Advice, Finalist};
 use super::broker::Bucket;
 use super::plan::{Combination, Plan};
 use super::threads::BusyThread;
-use crate::report::{Notice, distinct};
+use crate::repeats::distinct;
+use crate::report::Notice;
 use crate::result::{EarlyEnd, MachineInfo, RateStep};
 use crate::runner::machine;
 use crate::settings;
@@ -200,6 +201,8 @@ pub struct SweepResult {
     pub(super) interrupted: bool,
     #[serde(skip)]
     defaults: Combination,
+    #[serde(skip)]
+    has_replicas: bool,
 }
 
 impl SweepResult {
@@ -217,6 +220,7 @@ impl SweepResult {
             advice: None,
             interrupted: false,
             defaults: plan.defaults,
+            has_replicas: plan.replicas > 1,
         }
     }
 
@@ -224,6 +228,10 @@ impl SweepResult {
         self.trials.push(trial);
         self.finalists = advice::finalists(&self.trials, &self.defaults);
         self.advice = advice::advise(&self.finalists, &self.trials, &self.defaults);
+        if let Some(advice) = self.advice.as_mut().filter(|_| self.has_replicas) {
+            *advice =
+                Advice::inconclusive("The brokers shared this host, so the trials give no advice on settings.".into());
+        }
     }
 
     /// Returns the combinations of the next round, which is empty if there is nothing to compare.
@@ -304,7 +312,13 @@ impl SweepResult {
 }
 
 fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
-    let uploads = "It uploaded every record, with remote.wal.ack=object,";
+    let (brokers, uploads) = match plan.replicas {
+        1 => (
+            "one broker, so replication and downloads were not measured; see --replicas".to_owned(),
+            "It uploaded every record, with remote.wal.ack=object,",
+        ),
+        count => (format!("{count} brokers on the same CPUs and drives"), "It replicated every record by uploading it"),
+    };
     let store = match bucket {
         Bucket::None => {
             "It uploaded nothing, so the combiner and the store threads were idle; see --bucket.".to_owned()
@@ -316,7 +330,7 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
     };
     let name_cpus = |cpus: &CpuList| if cpus.len() == 1 { format!("CPU {cpus}") } else { format!("CPUs {cpus}") };
     let mut notes = vec![
-        format!("Each trial ran one broker, so replication and downloads were not measured. {store}"),
+        format!("Each trial ran {brokers}. {store}"),
         format!(
             "The load generator ran on {}. The broker ran on {}.",
             name_cpus(&plan.cpus.generator),

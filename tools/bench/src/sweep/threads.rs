@@ -14,9 +14,8 @@ use crate::cpu_time::ThreadTimes;
 use crate::runner::SATURATED_UTILIZATION;
 
 /// The processes of a trial, apart from this one.
-#[derive(Clone, Copy)]
 pub(super) struct ProcessIds {
-    pub(super) broker: u32,
+    pub(super) brokers: Vec<u32>,
     pub(super) bucket: Option<u32>,
 }
 
@@ -44,8 +43,9 @@ pub(super) struct BusyTimes {
 }
 
 impl BusyTimes {
-    pub(super) fn read(ids: ProcessIds) -> Self {
-        let mut processes = vec![(ids.broker, None), (std::process::id(), Some("load generator"))];
+    pub(super) fn read(ids: &ProcessIds) -> Self {
+        let mut processes = vec![(std::process::id(), Some("load generator"))];
+        processes.extend(ids.brokers.iter().map(|id| (*id, None)));
         processes.extend(ids.bucket.map(|id| (id, Some("bundled bucket"))));
         let mut times = Self { read_at: Instant::now(), threads: BTreeMap::new() };
         for (id, label) in processes {

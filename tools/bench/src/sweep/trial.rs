@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use sakia_admin::format;
 
-use super::broker::{Bucket, LocalBroker};
+use super::broker::{Bucket, ClusterSpec, LocalCluster};
 use super::other_load::CpuReading;
 use super::plan::Plan;
 use super::result::Trial;
 use super::threads::{BusyThread, BusyTimes, ProcessIds};
 use crate::cli::summary;
 use crate::error::BenchError;
+use crate::local::Process;
 use crate::result::{EarlyEnd, RateStep, RunResult};
 use crate::runner::{self, Event, RunOptions};
 
@@ -59,7 +60,17 @@ fn measure(
     show: &mut dyn FnMut(&str),
     trial: &mut Trial,
 ) -> Result<(), BenchError> {
-    let mut local = LocalBroker::start(plan, &trial.combination, bucket, &mut || {
+    let spec = ClusterSpec {
+        brokers: plan.replicas,
+        has_tls: plan.has_tls,
+        properties: plan.properties.clone().into_iter().chain(trial.combination.properties()).collect(),
+        bucket,
+        log_dirs: &plan.log_dirs,
+        broker_cpus: plan.broker_cpus(),
+        generator_cpus: &plan.cpus.generator,
+        config_variables: &plan.host.config_variables,
+    };
+    let mut local = LocalCluster::start(&spec, &mut || {
         show("starting the broker");
         thread::sleep(POLL_INTERVAL);
         if is_due() { Err(BenchError::new("the broker was not ready in time; raise --budget")) } else { Ok(()) }
@@ -67,17 +78,20 @@ fn measure(
 
     let stop = Arc::new(AtomicBool::new(false));
     let options = RunOptions {
-        bootstrap: local.bootstrap(),
+        bootstrap: local.bootstrap.clone(),
         workload: plan.workload.clone(),
         label: trial.combination.to_string(),
         find_max: Some(plan.p99_limit),
         metrics_urls: Vec::new(),
         interrupt: Arc::clone(&stop),
     };
-    let ids = ProcessIds { broker: local.broker.id(), bucket: local.bucket.as_ref().map(|bucket| bucket.id()) };
+    let ids = ProcessIds {
+        brokers: local.brokers.iter().map(Process::id).collect(),
+        bucket: local.bucket.as_ref().map(Process::id),
+    };
     let (sender, events) = mpsc::channel();
     // If the search is abandoned, it ends through its own timeouts once the broker is gone.
-    thread::spawn(move || search(&options, ids, &sender));
+    thread::spawn(move || search(&options, &ids, &sender));
 
     let mut status = "measuring the unthrottled rate".to_owned();
     let mut stopped_at = None;
@@ -108,7 +122,7 @@ fn measure(
     }
 }
 
-fn search(options: &RunOptions, ids: ProcessIds, events: &Sender<SearchEvent>) {
+fn search(options: &RunOptions, ids: &ProcessIds, events: &Sender<SearchEvent>) {
     // A send fails only if the search has been abandoned.
     let send = |event| drop(events.send(event));
     let mut warmed_up = BusyTimes::read(ids);

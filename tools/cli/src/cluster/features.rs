@@ -57,6 +57,11 @@ pub(super) fn read(client: &mut Client) -> Result<Vec<Feature>, ClientError> {
     Ok(features.collect())
 }
 
+/// Returns whether the connected broker is one of Sakia's.
+pub(crate) fn is_sakia(client: &mut Client) -> Result<bool, ClientError> {
+    Ok(read(client)?.iter().any(|it| it.feature == FORMAT_FEATURE))
+}
+
 pub(super) fn run(args: &FeaturesArgs) -> Result<(), CliError> {
     let mut client = args.connection.connect()?;
     let format = args.connection.output.format();

@@ -219,6 +219,22 @@ impl ClusterSelection for ClientArgs {
     fn resolve(&self, metrics_urls: &[String]) -> Result<Bootstrap, BenchError> {
         self.bootstrap(metrics_urls).map_err(|error| BenchError::invalid(error.to_string()))
     }
+
+    fn resolve_named(cluster: &str) -> Result<Bootstrap, BenchError> {
+        let selected = if cluster.contains('/') || cluster.ends_with(".properties") {
+            explicit_bootstrap(&[], Some(Path::new(cluster)), None)
+        } else if cluster.contains(':') {
+            parse_addresses(cluster, cluster).and_then(|servers| explicit_bootstrap(&servers, None, None))
+        } else {
+            explicit_bootstrap(&[], None, Some(cluster))
+        };
+        match selected.map_err(|error| BenchError::invalid(error.to_string()))? {
+            bootstrap if bootstrap.addresses.is_empty() => {
+                Err(BenchError::invalid(format!("{cluster} does not set {BOOTSTRAP_SERVERS}")))
+            }
+            bootstrap => Ok(bootstrap),
+        }
+    }
 }
 
 /// Applies `overrides` to the properties of a file, and removes the keys that no command reads.

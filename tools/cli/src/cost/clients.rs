@@ -1,4 +1,5 @@
-//! `sakia cost clients`: attributes cross-zone traffic, and tiered storage reads (KIP-1267), to clients.
+//! `sakia cost clients`: divides the bill among clients, and lists their cross-zone traffic and their reads from
+//! tiered storage (KIP-1267).
 //!
 //! The command adds each client's consumer groups to the clients of the [`Bill`] and to the brokers' [`TieredReads`],
 //! and sorts the rows by cost.
@@ -7,12 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use sakia_admin::bill::readers::{METRIC_PREFIXES, ReadUsage, TieredReads};
-use sakia_admin::bill::{Bill, CLIENT_METRIC_PREFIXES, ClientCause, ClientCost};
+use sakia_admin::bill::{
+    Attribution, Bill, CLIENT_METRIC_PREFIXES, Charges, ClientCause, ClientCost, OwnerCost, TOPIC_METRIC_PREFIXES,
+};
 use sakia_admin::format;
+use sakia_client::check;
 use sakia_metrics::{label_value, samples};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
+use super::owners;
 use super::readings::{SourceArgs, partial};
 use crate::ConnectionArgs;
 use crate::error::CliError;
@@ -69,12 +75,16 @@ impl Groups {
     fn describe(connection: &ConnectionArgs) -> Result<Self, CliError> {
         let mut found = Self::default();
         for_each_broker(connection, |client, _, listed| {
-            for group_id in listed.into_iter().map(|group| group.group_id) {
-                for member in client.describe_group(&group_id)?.into_iter().flat_map(|group| group.members) {
-                    let name = label_value(Some(member.client_id.as_bytes())).into_owned();
-                    found.by_client_id.entry(name).or_default().insert(group_id.clone());
+            for group in client.describe_groups(&listed)? {
+                // A group may have expired since it was listed.
+                if group.error != ErrorCode::GroupIdNotFound {
+                    check(group.error.code(), &format!("group {}", group.group_id), None)?;
                 }
-                found.names.insert(group_id);
+                for member in &group.members {
+                    let name = label_value(Some(member.client_id.as_bytes())).into_owned();
+                    found.by_client_id.entry(name).or_default().insert(group.group_id.clone());
+                }
+                found.names.insert(group.group_id);
             }
             Ok(())
         })?;
@@ -106,8 +116,10 @@ impl Groups {
 }
 
 pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
-    let readings = args.source.read(&[METRIC_PREFIXES, CLIENT_METRIC_PREFIXES].concat())?;
-    let clients = Bill::new(&readings.usages()).clients();
+    let readings = args.source.read(&[METRIC_PREFIXES, CLIENT_METRIC_PREFIXES, TOPIC_METRIC_PREFIXES].concat())?;
+    let bill = Bill::new(&readings.usages());
+    let clients = bill.clients();
+    let owners = Attribution::new(&bill).owners();
     let connection = &args.source.connection;
     let mut reads = TieredReads::default();
     for broker in &readings.brokers {
@@ -130,11 +142,14 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
     };
     let rows = rows_by_cost(&reads, &groups, grouping);
     let cross_zone = cross_zone_rows(&clients, &groups, grouping);
+    let owners = owner_rows(&owners, &groups, grouping);
     let mut total = ReadUsage::default();
     rows.iter().for_each(|(_, sums)| total.accumulate(sums));
     let is_measured = reads.attributing_brokers > 0;
     let has_gap = !reads.unattributed_brokers.is_empty();
     let mut value = json!({
+        "owners": owners.iter().map(owner_json).collect::<Value>(),
+        "total": bill.charges_beyond(Charges::default()),
         "cross_zone": cross_zone.iter().map(cross_zone_json).collect::<Value>(),
         "readers": rows.iter().map(to_json).collect::<Value>(),
         "total_dollars": is_measured.then_some(total.dollars),
@@ -156,10 +171,36 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
             to_text(&rows, if is_partial { "total (partial)" } else { "total" }, &total)
         };
         let notes: String = notes.iter().map(|note| printable(note) + "\n").collect();
-        format!("{}{}\n{table}{notes}", readings.warning(), cross_zone_text(&cross_zone))
+        let owners = owners.iter().map(|(key, charges)| (key.each_ref().map(String::as_str), *charges)).collect();
+        let owners = owners::table(&bill, ["group", "principal", "client", "topic"], owners, None);
+        format!("{}{owners}\n{}\n{table}{notes}", readings.warning(), cross_zone_text(&cross_zone))
     })?;
     readings.outcome()?;
     if has_gap { Err(partial("cost attribution is not enabled on every broker".to_owned())) } else { Ok(()) }
+}
+
+fn owner_rows(owners: &[OwnerCost], groups: &Groups, grouping: Grouping) -> Vec<(RowKey, Charges)> {
+    let mut sums = BTreeMap::<RowKey, Charges>::new();
+    for owner in owners {
+        let mut key = groups.row_key(grouping, owners::names(owner));
+        // A producer can have the client ID of a group's members.
+        if (owner.charges.replication + owner.charges.wal).so_far > 0.0 {
+            key[0].clear();
+        }
+        let sum = sums.entry(key).or_default();
+        *sum = *sum + owner.charges;
+    }
+    let mut rows = Vec::from_iter(sums);
+    rows.sort_by(|(_, one), (_, other)| other.total.per_month.total_cmp(&one.total.per_month));
+    rows
+}
+
+fn owner_json((key, charges): &(RowKey, Charges)) -> Value {
+    let mut value = json!(charges);
+    for (field, name) in ["groups", "principal", "client_id", "topic"].into_iter().zip(key) {
+        value[field] = json!(name);
+    }
+    value
 }
 
 fn cross_zone_rows(clients: &[ClientCost], groups: &Groups, grouping: Grouping) -> Vec<CrossZoneRow> {

@@ -1,18 +1,22 @@
 //! `sakia cost explain`: prints the [`Bill`] of running brokers.
 
 use clap::Args;
-use sakia_admin::bill::{Amount, Bill, CLIENT_METRIC_PREFIXES, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost, Verdict};
+use sakia_admin::bill::{
+    Amount, Attribution, Bill, CLIENT_METRIC_PREFIXES, OwnerCost, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost,
+    Verdict,
+};
 use sakia_admin::format;
 use sakia_client::metrics::ClusterMetrics;
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
+use super::owners::{owner_table, topic_table};
 use super::readings::{Readings, SourceArgs};
 use crate::error::CliError;
 use crate::output::{print, printable, row, table_with_numbers};
 use crate::progress::Progress;
 
-/// The number of clients that the report names. `sakia cost clients` lists all of them.
+/// The number of owners and of clients that the report names. `sakia cost clients` lists all of them.
 const CLIENTS_MAX: usize = 10;
 
 #[derive(Args)]
@@ -29,30 +33,36 @@ pub struct ExplainArgs {
 
 pub(super) fn run(args: &ExplainArgs) -> Result<(), CliError> {
     let format = args.source.connection.output.format();
-    let prefixes = [CLIENT_METRIC_PREFIXES, if args.topics { TOPIC_METRIC_PREFIXES } else { &[] }].concat();
+    let prefixes = [CLIENT_METRIC_PREFIXES, TOPIC_METRIC_PREFIXES].concat();
     let mut readings = args.source.read(&prefixes)?;
     if let Some(seconds) = args.seconds {
         Progress::wait(format, "measuring", seconds);
         readings = args.source.read(&prefixes)?.since(&readings).require_any()?;
     }
     let bill = Bill::new(&readings.usages());
-    let mut topics = args.topics.then(|| bill.topics());
-    topics.iter_mut().for_each(|topics| topics.sort_by(|one, other| other.wal.per_month.total_cmp(&one.wal.per_month)));
-    let mut value = to_json(&bill, &readings);
+    let attribution = Attribution::new(&bill);
+    let mut topics = args.topics.then(|| attribution.topics());
+    topics.iter_mut().for_each(|topics| {
+        topics.sort_by(|one, other| other.charges.total.per_month.total_cmp(&one.charges.total.per_month))
+    });
+    let owners = attribution.owners();
+    let mut value = to_json(&bill, &owners, &readings);
     if let Some(topics) = &topics {
         value["topics"] = json!(topics);
+        value["without_topic"] = json!(bill.charges_beyond(topics.iter().map(|topic| topic.charges).sum()));
     }
-    print(format, &value, || to_text(&bill, &readings, topics.as_deref()))?;
+    print(format, &value, || to_text(&bill, &owners, &readings, topics.as_deref()))?;
     readings.outcome()
 }
 
 /// Returns the JSON of `sakia cost explain` for metrics that have already been collected.
 pub(crate) fn bill_json(metrics: &ClusterMetrics) -> Result<Value, CliError> {
     let readings = Readings::of(metrics).require_any()?;
-    Ok(to_json(&Bill::new(&readings.usages()), &readings))
+    let bill = Bill::new(&readings.usages());
+    Ok(to_json(&bill, &Attribution::new(&bill).owners(), &readings))
 }
 
-fn to_json(bill: &Bill, readings: &Readings) -> Value {
+fn to_json(bill: &Bill, owners: &[OwnerCost], readings: &Readings) -> Value {
     let prices = |list: &PricesInUse| {
         let items = list.store.items().iter().map(|item| (item.name(), list.prices.get(*item)));
         let dollars: Value = items.collect();
@@ -60,12 +70,13 @@ fn to_json(bill: &Bill, readings: &Readings) -> Value {
     };
     let mut value = json!(bill.report());
     value["clients"] = bill.clients().iter().take(CLIENTS_MAX).map(|client| json!(client)).collect();
+    value["owners"] = json!(owners);
     value["prices"] = bill.prices.iter().map(prices).collect();
     readings.describe_in(&mut value);
     value
 }
 
-fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> String {
+fn to_text(bill: &Bill, owners: &[OwnerCost], readings: &Readings, topics: Option<&[TopicCost]>) -> String {
     let bullets: String =
         [bill.advice(), bill.notes()].concat().iter().map(|line| format::wrap("  - ", line)).collect();
     let latency = bill.latency_summary().map(|summary| format::wrap("", &summary)).unwrap_or_default();
@@ -73,10 +84,11 @@ fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> St
     if bill.verdict != Verdict::TooLittleTraffic {
         sections.push(comparison(bill, readings.is_partial()));
         sections.extend(remedies(bill));
+        sections.push(owner_table(bill, owners, CLIENTS_MAX));
         sections.extend(top_clients(bill));
     }
     sections.push(causes(bill));
-    sections.extend(topics.map(topic_table));
+    sections.extend(topics.map(|topics| topic_table(bill, topics)));
     let [shortest, longest] =
         [bill.seconds.shortest, bill.seconds.longest].map(|seconds| format::duration_seconds(seconds.round()));
     let period = if shortest == longest { longest } else { format!("{shortest} to {longest}") };
@@ -132,18 +144,4 @@ fn causes(bill: &Bill) -> String {
         ])
     });
     table_with_numbers(&header, 1..5, rows)
-}
-
-fn topic_table(topics: &[TopicCost]) -> String {
-    let rows = topics.iter().map(|topic| {
-        let saving = topic.saving.map(|saving| format::dollars(saving.per_month));
-        row([
-            &topic.topic,
-            &format!("{:.3}", topic.uploaded_bytes.so_far / GIB),
-            &format::dollars(topic.wal.per_month),
-            &saving.unwrap_or_else(|| "unknown".to_owned()),
-        ])
-    });
-    table_with_numbers(&["topic", "GiB uploaded", "WAL cost per month", "saving per month"], 1..4, rows)
-        + "Topics share WAL objects, so the cost is apportioned by uploaded bytes.\n"
 }

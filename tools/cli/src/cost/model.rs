@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use sakia_admin::format;
+use sakia_bench::sweep::HostProfile;
 use sakia_config::{ConfigValues, WalConfig};
 use sakia_remote::cost::model::{
     BrokerMachine, Clients, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, OneReplicaSaving, RelayEstimate,
@@ -17,6 +18,7 @@ use sakia_remote::profile::StoreProfile;
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 use serde_json::{Value, json};
 
+use super::sizing::{self, Cluster, ClusterLoad, Sizing, SizingArgs};
 use crate::error::CliError;
 use crate::output::{print, printable, row, table_with_numbers};
 use crate::{OutputArgs, properties};
@@ -26,7 +28,7 @@ const MIB: f64 = 1024.0 * 1024.0;
 #[derive(Args)]
 pub struct ModelArgs {
     /// Reproduce the table in KIP-1176, with its workload and its prices
-    #[arg(long, conflicts_with_all = ["WorkloadArgs", "ClientArgs", "SettingArgs", "MachineArgs"])]
+    #[arg(long, conflicts_with_all = ["WorkloadArgs", "ClientArgs", "SettingArgs", "MachineArgs", "SizingArgs"])]
     kip: bool,
     #[command(flatten)]
     output: OutputArgs,
@@ -38,6 +40,8 @@ pub struct ModelArgs {
     settings: SettingArgs,
     #[command(flatten)]
     machine: MachineArgs,
+    #[command(flatten)]
+    sizing: SizingArgs,
 }
 
 #[derive(Args)]
@@ -164,6 +168,57 @@ impl WorkloadArgs {
     }
 }
 
+impl ModelArgs {
+    fn clients(&self) -> Clients {
+        let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers, .. } = self.clients;
+        Clients { zones, rack_aware_producers, consumer_groups, rack_aware_consumers }
+    }
+
+    /// Returns the load of the cluster that is to be sized, or else that of the one broker.
+    fn cluster_load(&self) -> ClusterLoad {
+        let workload = &self.workload;
+        ClusterLoad {
+            bytes_per_second: self.sizing.cluster_rate.map_or(workload.record_mib_per_second * MIB, |rate| rate as f64),
+            partitions: self.sizing.cluster_partitions,
+            batch_bytes: workload.request_bytes.into(),
+            batches_per_request: self.sizing.batches_per_request,
+            replicas: 1 + workload.followers + workload.same_zone_followers,
+            consumer_groups: self.clients.consumer_groups,
+            has_tls: self.sizing.tls,
+            retention_seconds: self.machine.disk_hours * 3600.0,
+            zones: self.clients.zones,
+        }
+    }
+
+    /// Returns the workload and the machine of the broker that the options describe, or of one broker of `cluster`.
+    fn broker(&self, cluster: Option<&Cluster>, prices: &Prices) -> Result<(Workload, BrokerMachine), CliError> {
+        let mut workload = self.workload.workload(StoreProfile::for_prices(prices))?;
+        let MachineArgs { disk_hours, instance_hour, disk_gib_month } = self.machine;
+        let mut machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
+        if let Some(cluster) = cluster {
+            let load = self.cluster_load();
+            workload.bytes_per_second = load.bytes_per_second / f64::from(cluster.brokers);
+            workload.partitions = load.partitions.div_ceil(cluster.brokers);
+            // The price of the instance includes its drives.
+            machine =
+                BrokerMachine { instance_hour: cluster.instance.dollars_per_hour, disk_gib_month: 0.0, ..machine };
+        }
+        Ok((workload, machine))
+    }
+
+    /// Sizes a cluster, if the options ask for that. Its bill is that of the cheaper way to replicate.
+    fn size(&self, wal: &WalConfig) -> Result<Option<Sizing>, CliError> {
+        let Some(path) = &self.sizing.host else { return Ok(None) };
+        let bill = |cluster: &Cluster| {
+            let (workload, machine) = self.broker(Some(cluster), &wal.prices)?;
+            let mut costs = estimate(&workload.traffic(&wal.upload_settings(), &wal.prices), &machine, &wal.prices);
+            costs.lines.extend(self.clients().costs(&workload, &wal.prices));
+            Ok(costs.total().direct.min(costs.total().remote_wal))
+        };
+        Sizing::new(self.cluster_load(), HostProfile::read(path)?, self.sizing.instance.as_deref(), bill).map(Some)
+    }
+}
+
 impl SettingArgs {
     pub(super) fn values(&self) -> Result<ConfigValues, CliError> {
         let options = [
@@ -218,16 +273,17 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     let mut added_latency = None;
     let mut values = None;
     let mut has_relays = false;
+    let mut sizing = None;
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
         let wal_values = &*values.insert(args.settings.values()?);
         let wal = wal_config(wal_values)?;
-        let workload = args.workload.workload(StoreProfile::for_prices(&wal.prices))?;
+        sizing = args.size(&wal)?;
+        let (workload, machine) = args.broker(sizing.as_ref().map(Sizing::chosen), &wal.prices)?;
         let settings = wal.upload_settings();
         break_even = workload.break_even(&settings, &wal.prices);
-        let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers, .. } = args.clients;
-        let clients = Clients { zones, rack_aware_producers, consumer_groups, rack_aware_consumers };
+        let clients @ Clients { zones, rack_aware_producers, .. } = args.clients();
         client_costs.extend(clients.costs(&workload, &wal.prices));
         has_relays = args.clients.relay || wal_values.is_switched_on("remote.wal.relay.enable");
         // With relays, rack-aware producers have little left to save.
@@ -243,8 +299,9 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
             // Below that rate, brokers replicate directly, and relays would send their records directly too.
             remedies.extend(describe_relay(relay));
         }
-        let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
-        let machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
+        if sizing.is_none() {
+            remedies.extend(sizing::check_default_instance(&args.cluster_load(), machine.instance_hour));
+        }
         one_replica = Some(OneReplicaSaving::of(&workload, clients, &settings, &machine, &wal.prices));
         let traffic = workload.traffic(&settings, &wal.prices);
         added_latency = Some(workload.added_latency(&traffic, &settings).as_millis());
@@ -274,6 +331,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         "written_bytes_per_second": traffic.written_bytes,
         "read_bytes_per_second": traffic.read_bytes,
         "prices": prices.source,
+        "sizing": sizing.as_ref().map(Sizing::to_json),
     });
     print(args.output.format(), &value, || {
         let lines = costs.lines.iter().chain([&total]);
@@ -294,11 +352,12 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         let one_replica = one_replica.map(describe_one_replica);
         let remedies: String = remedies.iter().chain(&one_replica).map(|remedy| format::wrap("  - ", remedy)).collect();
         format!(
-            "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n\
+            "{}{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n\
              {latency}{switches}\
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
              That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests{relayed}.\n\
              Prices: {}\n",
+            sizing.as_ref().map(Sizing::to_text).unwrap_or_default(),
             table_with_numbers(&["dollars per broker and month", "Apache Kafka", "remote WAL"], 1..3, rows),
             format::dollars((total.direct - total.remote_wal).abs()),
             costs.saving_percent().abs(),

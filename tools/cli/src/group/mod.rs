@@ -1,23 +1,26 @@
 //! `sakia group`: lists, describes and deletes groups, and changes their offsets.
 
 mod delete;
+mod describe;
 mod lag;
 mod progress;
 mod seek;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Subcommand;
 use sakia_admin::format::quantity;
-use sakia_client::{BrokerAddress, Client, ClientError, ClusterClient, GroupDescription, PartitionOffsets};
+use sakia_admin::lag::Lag;
+use sakia_client::{Client, ClientError, ClusterClient, PartitionOffsets};
 use sakia_protocol::messages::list_groups::ListedGroup;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use self::lag::PartitionLag;
+use self::lag::Leaders;
 use self::progress::Progress;
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{or_none, print, printable, row, table, table_with_numbers};
+use crate::output::{or_none, print, printable, row, table_with_numbers};
 
 /// How long the commands that change a group wait for its coordinator and for partition leaders.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,10 +36,10 @@ Examples:
         #[command(flatten)]
         connection: ConnectionArgs,
     },
-    /// Show a group's state, members, offsets and lag
+    /// Show a group's members and offsets, and how far it is behind and why
     #[command(after_help = "\
 Examples:
-  # Show the members and the lag of each partition.
+  # Show the lag, the rates of each topic, and whether a quota throttles the members.
   sakia group describe billing
 
   # Print only the total lag.
@@ -58,7 +61,7 @@ Examples:
 pub(crate) fn run(command: GroupCommand) -> Result<(), CliError> {
     match command {
         GroupCommand::List { connection } => list_groups(&connection),
-        GroupCommand::Describe { group, connection } => describe(&group, &connection),
+        GroupCommand::Describe { group, connection } => describe::run(&group, &connection),
         GroupCommand::Seek(args) => seek::run(&args),
         GroupCommand::Delete(args) => delete::run(&args),
     }
@@ -101,91 +104,43 @@ pub(crate) fn for_each_broker(
 
 fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
     let mut groups = Vec::new();
+    let mut descriptions = BTreeMap::new();
     let result = for_each_broker(connection, |client, broker, listed| {
-        for group in listed {
-            let progress = match Progress::read(client, &group.group_id, &group.group_type) {
-                // The user may be allowed to list a group but not to describe it. Its lag is then unknown.
-                Err(error) if error.code().is_some() => Progress::default(),
-                result => result?,
-            };
-            groups.push((group, broker, progress));
-        }
+        let mut progress = Progress::read_all(client, &listed)?;
+        let active =
+            listed.iter().filter(|group| group.group_state != "Empty" && progress.contains_key(&group.group_id));
+        descriptions.extend(client.describe_groups(active)?.into_iter().map(|group| (group.group_id.clone(), group)));
+        groups.extend(listed.into_iter().map(|it| (progress.remove(&it.group_id).unwrap_or_default(), it, broker)));
         Ok(())
     });
     if groups.is_empty() && result.is_err() {
         return result;
     }
-    groups.sort_unstable_by(|(a, ..), (b, ..)| a.group_id.cmp(&b.group_id));
-    let partitions = groups.iter().flat_map(|(.., progress)| progress.offsets.keys()).collect();
-    let end_offsets = lag::end_offsets(connection.bootstrap()?, &partitions)?;
-    let values = groups.iter().map(|(group, broker, progress)| {
+    groups.sort_unstable_by(|(_, a, _), (_, b, _)| a.group_id.cmp(&b.group_id));
+    let described = || groups.iter().map(|(progress, group, _)| (progress, descriptions.get(&group.group_id)));
+    let mut leaders = Leaders::find(connection.bootstrap()?, described())?;
+    let logs = leaders.log_bounds();
+    let lags: Vec<Lag> = described()
+        .map(|(progress, group)| leaders.offsets_of(progress, group).0.values().map(|it| logs.of_topic(it)).collect())
+        .collect();
+    let values = groups.iter().zip(&lags).map(|((_, group, broker), lag)| {
         json!({
             "group": group.group_id,
             "type": group.group_type,
             "state": group.group_state,
             "protocol_type": group.protocol_type,
             "coordinator": broker,
-            "total_lag": lag::total_of(progress, &end_offsets),
+            "total_lag": lag.exact(),
+            "min_lag": lag.min(),
+            "max_lag": lag.max(),
         })
     });
     print(connection.output.format(), &values.collect(), || {
-        let rows = groups.iter().map(|(group, broker, progress)| {
-            let lag = or_none(lag::total_of(progress, &end_offsets));
+        let rows = groups.iter().zip(&lags).map(|((_, group, broker), lag)| {
+            let lag = or_none(lag.to_text());
             row([&group.group_id, &group.group_type, &group.group_state, &group.protocol_type, broker, &lag])
         });
         table_with_numbers(&["group", "type", "state", "protocol type", "coordinator", "lag"], 5..6, rows)
     })?;
     result
-}
-
-fn describe(group: &str, connection: &ConnectionArgs) -> Result<(), CliError> {
-    let mut bootstrap = connection.connect()?;
-    let address = bootstrap.find_coordinator(group)?;
-    let mut client = bootstrap.connect_to(&address)?;
-    let missing = || CliError::failed(format!("group {group} does not exist; `sakia group list` shows the groups"));
-    let found = &client.describe_group(group)?.ok_or_else(missing)?;
-    let lags = lag::fetch(found, &mut client, connection.bootstrap()?)?;
-    print(connection.output.format(), &to_json(found, &address, &lags), || to_text(found, &address, &lags))
-}
-
-fn to_json(group: &GroupDescription, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> Value {
-    let members = group.members.iter().map(|member| {
-        json!({
-            "member": member.member_id,
-            "instance": member.instance_id,
-            "client": member.client_id,
-            "host": member.client_host,
-        })
-    });
-    json!({
-        "group": group.group_id,
-        "type": group.group_type,
-        "state": group.state,
-        "protocol_type": group.protocol_type,
-        "protocol": group.assignor,
-        "coordinator": coordinator.to_string(),
-        "members": members.collect::<Vec<_>>(),
-        "partitions": lags,
-        "total_lag": lag::total(lags),
-    })
-}
-
-fn to_text(group: &GroupDescription, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> String {
-    let rows = group.members.iter().map(|member| {
-        let instance = or_none(member.instance_id.as_deref());
-        row([&member.member_id, &instance, &member.client_id, &member.client_host])
-    });
-    let protocol = printable(if group.assignor.is_empty() { "none" } else { &group.assignor });
-    let members = if group.members.is_empty() {
-        "the group has no members\n".to_owned()
-    } else {
-        table(&["member", "instance", "client", "host"], rows)
-    };
-    format!(
-        "group {}: {}, type {}, assignor {protocol}, coordinator {coordinator}\n{members}\n{}",
-        printable(&group.group_id),
-        group.state,
-        group.group_type,
-        lag::to_text(lags)
-    )
 }

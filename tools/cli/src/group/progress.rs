@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use sakia_admin::lag::lag;
 use sakia_client::{Client, ClientError, ClusterClient, PartitionOffsets, TopicPartition, share_groups};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::client::{CLASSIC, SHARE};
+use sakia_protocol::messages::list_groups::ListedGroup;
 
 #[derive(Default)]
 pub(super) struct Progress {
     pub(super) is_share: bool,
     pub(super) offsets: PartitionOffsets,
     /// The lags that the coordinator has reported. A share group may have finished records above its offsets.
-    lags: BTreeMap<TopicPartition, i64>,
+    pub(super) lags: BTreeMap<TopicPartition, i64>,
 }
 
 impl Progress {
@@ -24,6 +24,29 @@ impl Progress {
         let shared = share_groups::offsets(coordinator, group)?;
         let lags = shared.iter().filter_map(|(partition, it)| Some((partition.clone(), it.lag?))).collect();
         Ok(Self { is_share: true, offsets: shared.into_iter().map(|(key, it)| (key, it.start_offset)).collect(), lags })
+    }
+
+    /// Reads the progress of the groups that a coordinator has listed, by group ID. A user may be allowed to list a
+    /// group but not to describe it, and such a group is left out.
+    pub(super) fn read_all(
+        coordinator: &mut Client,
+        groups: &[ListedGroup],
+    ) -> Result<BTreeMap<String, Self>, ClientError> {
+        let (shared, others): (Vec<_>, Vec<_>) =
+            groups.iter().partition(|it| it.group_type.eq_ignore_ascii_case(SHARE));
+        let ids: Vec<&str> = others.iter().map(|group| group.group_id.as_str()).collect();
+        let mut all = BTreeMap::new();
+        for (id, committed) in coordinator.committed_offsets_of_groups(&ids, false)? {
+            let Ok(committed) = committed else { continue };
+            all.insert(id, Self::committed(committed.into_iter().map(|(key, it)| (key, it.offset)).collect()));
+        }
+        for group in shared {
+            match Self::read(coordinator, &group.group_id, SHARE) {
+                Err(error) if error.code().is_some() => {}
+                progress => drop(all.insert(group.group_id.clone(), progress?)),
+            }
+        }
+        Ok(all)
     }
 
     /// Reads the progress of any group. One that does not exist has no offsets.
@@ -40,13 +63,7 @@ impl Progress {
         })
     }
 
-    pub(super) fn committed(offsets: PartitionOffsets) -> Self {
+    fn committed(offsets: PartitionOffsets) -> Self {
         Self { offsets, ..Self::default() }
-    }
-
-    /// Returns the lag in a partition, unless the group has no offset there or the end of the log is unknown.
-    pub(super) fn lag(&self, partition: &TopicPartition, end_offsets: &PartitionOffsets) -> Option<i64> {
-        let difference = lag(*self.offsets.get(partition)?, *end_offsets.get(partition)?);
-        Some(self.lags.get(partition).copied().unwrap_or(difference))
     }
 }

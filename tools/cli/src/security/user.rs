@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use sakia_metadata::scram::ScramMechanism;
-use sakia_security::sasl::scram::{MAX_ITERATIONS, MIN_ITERATIONS};
+use sakia_security::sasl::scram::{MAX_ITERATIONS, MIN_ITERATIONS, is_usable_name};
 use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
@@ -94,6 +94,9 @@ fn create(args: &CreateArgs) -> Result<(), CliError> {
     let name = &args.name;
     if let Some(bare) = name.strip_prefix("User:") {
         return Err(CliError::invalid(format!("{name} is a principal; the name of that user is {bare}")));
+    }
+    if !is_usable_name(name) {
+        return Err(CliError::invalid("the name is empty or too long, so the user could not log in"));
     }
     let existing = args.connection.connect()?.scram_users()?.remove(name);
     if existing.is_some() && !args.replace {

@@ -117,7 +117,7 @@ pub struct SelftestArgs {
     connection: ConnectionArgs,
 }
 
-fn parse_rate(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_rate(text: &str) -> Result<u64, &'static str> {
     match parse::byte_rate(text) {
         // Without a B, the amount could mean records.
         Ok(rate @ 1_000..=1_000_000_000_000) if text.contains('B') => Ok(rate),

@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args};
 use sakia_client::ClusterClient;
 use serde_json::json;
 
-use crate::config::{Resource, parse_changes};
+use crate::config::{Resource, ignored_json, ignored_text, parse_changes};
 use crate::error::CliError;
 use crate::output::{or_none, print, row, table};
 use crate::rebalance::{self, PlanArgs};
@@ -90,6 +90,8 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
         client.create_partitions(topic, count, false).map_err(|error| CliError::failed(format!("{error}{applied}")))?;
     }
 
+    let ignored =
+        resource.ignored_keys(&mut client, configs.iter().map(|it| (it.name.as_str(), it.value.as_deref())))?;
     let changes = configs
         .iter()
         .map(|config| json!({ "name": config.name, "old": old_values.get(&config.name), "new": config.value }));
@@ -98,6 +100,7 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
         "dry_run": args.plan.dry_run,
         "partitions": { "old": old_count, "new": new_count.unwrap_or(old_count) },
         "configs": changes.collect::<Vec<_>>(),
+        "no_effect": ignored_json(&ignored),
     });
     print(args.plan.connection.output.format(), &value, || {
         let mut rows = Vec::from_iter(new_count.map(|count| row([&"partitions", &old_count, &count])));
@@ -115,7 +118,7 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
         if args.plan.dry_run {
             format!("{text}the changes to topic {topic} are valid; nothing was changed\n")
         } else {
-            format!("{text}altered topic {topic}\n")
+            format!("{text}altered topic {topic}\n{}", ignored_text(&ignored))
         }
     })
 }

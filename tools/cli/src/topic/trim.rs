@@ -145,7 +145,13 @@ mod tests {
     #[test]
     fn time_in_the_future_is_rejected() {
         let is_accepted = |text: &str| check_not_in_future(text.parse().unwrap(), 1_769_842_800_000).is_ok();
-        assert!(["@1769842800000", "2026-01-31", "end", "1769842800000000"].into_iter().all(is_accepted));
-        assert!(!["@1769842800000000", "2062-01-31", "2026-01-31T07:00:00-01:00"].into_iter().any(is_accepted));
+        assert!(
+            ["@1769842800000", "@1769842800000000", "2026-01-31", "end", "1769842800000000"]
+                .into_iter()
+                .all(is_accepted)
+        );
+        assert!(
+            !["@17698428000000", "@1769842801", "2062-01-31", "2026-01-31T07:00:00-01:00"].into_iter().any(is_accepted)
+        );
     }
 }

@@ -82,6 +82,6 @@ impl BrokerPlan {
     }
 }
 
-pub(super) fn assumed_broker() -> Properties {
+pub(crate) fn assumed_broker() -> Properties {
     ASSUMED_BROKER.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
 }

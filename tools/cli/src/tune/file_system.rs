@@ -35,21 +35,14 @@ impl Mount {
     pub(super) fn containing(root: &Root, dir: &Path) -> Option<Self> {
         let dir = root.resolve(dir).ok()?;
         let mounts = root.read("/proc/self/mountinfo").ok()?;
-        let candidates = mounts.lines().filter_map(Self::parse).filter(|mount| dir.starts_with(&mount.point));
-        // Of several mounts on the same point, `max_by_key` returns the last, which hides the others.
-        candidates.max_by_key(|mount| mount.point.as_os_str().len())
-    }
-
-    fn parse(line: &str) -> Option<Self> {
-        let (mount, superblock) = line.split_once(" - ")?;
-        let [_, _, device, _, point, mount_options, ..] = mount.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let [file_system, source, options] = superblock.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let mount = sakia_io::host::mount_of(&mounts, &dir)?;
+        let options = mount.mount_options.into_iter().chain(mount.super_options);
         Some(Self {
-            device: device.to_owned(),
-            source: unescape(source),
-            point: unescape(point).into(),
-            file_system: file_system.to_owned(),
-            options: mount_options.split(',').chain(options.split(',')).map(str::to_owned).collect(),
+            device: mount.majmin,
+            source: mount.mount_source.unwrap_or_else(|| "none".to_owned()),
+            point: mount.mount_point,
+            file_system: mount.fs_type,
+            options: options.map(|(name, value)| value.map_or(name.clone(), |it| format!("{name}={it}"))).collect(),
         })
     }
 
@@ -80,11 +73,6 @@ impl Mount {
         }
         advice
     }
-}
-
-/// Decodes the characters that the kernel writes as octal escapes.
-fn unescape(field: &str) -> String {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
 
 pub(super) fn check(root: &Root, dir: &Path, mount: Option<&Mount>) -> Finding {

@@ -24,14 +24,19 @@ const IRQ_AFFINITY: Check = Check {
 const MANAGED_ERRNOS: [i32; 2] = [1, 5];
 
 /// A PCI function, with the drives that are attached to it.
-struct Controller<'a> {
+pub(super) struct Controller<'a> {
     dir: &'a Path,
     drives: Vec<&'a str>,
 }
 
-impl Controller<'_> {
+impl<'a> Controller<'a> {
+    /// Returns the PCI function that is nearest to a device. Those further up are bridges, with IRQs of their own.
+    pub(super) fn above(root: &Root, device: &'a Path) -> Option<Self> {
+        Some(Self { dir: device.ancestors().find(|dir| root.exists(dir.join("irq")))?, drives: Vec::new() })
+    }
+
     /// Returns the IRQs that signal completed I/O, each with the comma-separated names of its handlers.
-    fn irqs(&self, root: &Root) -> BTreeMap<u32, String> {
+    pub(super) fn irqs(&self, root: &Root) -> BTreeMap<u32, String> {
         let mut numbers = root.list(self.dir.join("msi_irqs"));
         if numbers.is_empty() {
             numbers.extend(root.read(self.dir.join("irq")).ok().filter(|number| number != "0"));
@@ -45,7 +50,7 @@ impl Controller<'_> {
     }
 
     /// Returns those of `cpus` that are on the controller's NUMA node, or all of them if none is.
-    fn prefer_local(&self, root: &Root, cpus: &[usize]) -> CpuList {
+    pub(super) fn prefer_local(&self, root: &Root, cpus: &[usize]) -> CpuList {
         let local = read_cpus(root, &self.dir.join("local_cpulist")).unwrap_or_default();
         let has_local = cpus.iter().any(|cpu| local.contains(cpu));
         cpus.iter().copied().filter(|cpu| !has_local || local.contains(cpu)).collect()
@@ -60,11 +65,8 @@ pub(super) fn check(root: &Root, drives: &BTreeSet<Drive>, layout: &CpuLayout) -
     let mut managed_irqs = 0;
     let mut unknown = Vec::new();
     for drive in drives {
-        // The nearest PCI function is the controller. Those further up are bridges, which have IRQs of their own.
-        match drive.dir.ancestors().find(|dir| root.exists(dir.join("irq"))) {
-            Some(dir) => {
-                controllers.entry(dir).or_insert(Controller { dir, drives: Vec::new() }).drives.push(&drive.name)
-            }
+        match Controller::above(root, &drive.dir) {
+            Some(controller) => controllers.entry(controller.dir).or_insert(controller).drives.push(&drive.name),
             None => unknown.push(drive.name.as_str()),
         }
     }
@@ -127,11 +129,11 @@ fn check_movable(root: &Root, controller: &Controller, irqs: &[u32], layout: &Cp
     Finding { changes, ..finding }
 }
 
-fn affinity_file(irq: u32) -> PathBuf {
+pub(super) fn affinity_file(irq: u32) -> PathBuf {
     format!("/proc/irq/{irq}/smp_affinity_list").into()
 }
 
-fn read_cpus(root: &Root, path: &Path) -> Option<CpuList> {
+pub(super) fn read_cpus(root: &Root, path: &Path) -> Option<CpuList> {
     root.read(path).ok()?.parse().ok()
 }
 
@@ -152,7 +154,7 @@ pub(super) fn is_managed_error(path: &Path, error: &io::Error) -> bool {
     path.starts_with("/proc/irq") && error.raw_os_error().is_some_and(|errno| MANAGED_ERRNOS.contains(&errno))
 }
 
-fn is_irqbalance_running(root: &Root) -> bool {
+pub(super) fn is_irqbalance_running(root: &Root) -> bool {
     let mut processes = root.list("/proc").into_iter().filter(|name| name.parse::<u32>().is_ok());
     processes.any(|pid| root.read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "irqbalance"))
 }

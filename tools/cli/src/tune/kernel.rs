@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
+use procfs::process::{Limit, LimitValue, Limits};
+use procfs::{FromBufRead, KernelVersion};
 use sakia_config::IoDriverChoice;
+use usize_cast::FromUsize;
 
 use super::finding::{Check, Finding, Status};
 use super::root::Root;
@@ -56,19 +59,19 @@ pub(super) fn check_huge_pages(root: &Root) -> Vec<Finding> {
 }
 
 pub(super) fn check_limits(root: &Root, shards: usize) -> Vec<Finding> {
-    let limits = root.read("/proc/self/limits").unwrap_or_default();
+    let limits = Limits::from_buf_read(root.read("/proc/self/limits").unwrap_or_default().as_bytes()).ok();
     // The combiner and the control thread have a ring each.
     let locked_bytes = ((shards + 2) * LOCKED_BYTES_PER_RING).max(LOCKED_BYTES_MIN).next_power_of_two();
-    let check = |check: Check, name: &str, needed: usize, fix: String| {
-        let fields = limits.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        let [soft, _, unit] = fields.split_whitespace().collect::<Vec<_>>()[..] else {
-            return check.finding(Status::Unknown, "cannot read the limit from /proc/self/limits");
-        };
-        match soft.parse::<usize>() {
-            Ok(limit) if limit < needed => check.finding(Status::ShouldChange, format!("{limit} {unit}")).with_fix(fix),
-            Ok(limit) => check.finding(Status::Ok, format!("{limit} {unit}")),
-            Err(_) => check.finding(Status::Ok, soft),
+    let check = |check: Check, select: fn(&Limits) -> Limit, needed: usize, unit: &str, fix: String| match limits
+        .as_ref()
+        .map(|limits| select(limits).soft_limit)
+    {
+        None => check.finding(Status::Unknown, "cannot read the limit from /proc/self/limits"),
+        Some(LimitValue::Value(limit)) if limit < u64::from_usize(needed) => {
+            check.finding(Status::ShouldChange, format!("{limit} {unit}")).with_fix(fix)
         }
+        Some(LimitValue::Value(limit)) => check.finding(Status::Ok, format!("{limit} {unit}")),
+        Some(LimitValue::Unlimited) => check.finding(Status::Ok, "unlimited"),
     };
     let fix = |directive: String, option: String| {
         format!("Set {directive} in the broker's systemd unit, or run `ulimit {option}` before you start it.")
@@ -76,8 +79,8 @@ pub(super) fn check_limits(root: &Root, shards: usize) -> Vec<Finding> {
     let files_fix = fix(format!("LimitNOFILE={OPEN_FILES_RECOMMENDED}"), format!("-n {OPEN_FILES_RECOMMENDED}"));
     let locked_fix = fix(format!("LimitMEMLOCK={}M", locked_bytes >> 20), format!("-l {}", locked_bytes >> 10));
     vec![
-        check(OPEN_FILES, "Max open files", OPEN_FILES_RECOMMENDED, files_fix),
-        check(LOCKED_MEMORY, "Max locked memory", locked_bytes, locked_fix),
+        check(OPEN_FILES, |limits| limits.max_open_files, OPEN_FILES_RECOMMENDED, "files", files_fix),
+        check(LOCKED_MEMORY, |limits| limits.max_locked_memory, locked_bytes, "bytes", locked_fix),
     ]
 }
 
@@ -100,8 +103,7 @@ pub(super) fn check_io_driver(root: &Root, choice: IoDriverChoice) -> Finding {
 
 fn check_io_uring(root: &Root) -> Finding {
     let release = root.read("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
-    let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
+    let Ok(KernelVersion { major, minor, .. }) = release.parse() else {
         return IO_URING.finding(Status::Unknown, "cannot read the version from /proc/sys/kernel/osrelease");
     };
     let linux = format!("Linux {major}.{minor}");

@@ -1,6 +1,6 @@
 //! `sakia tune`: inspects a host, recommends broker settings, and changes kernel settings on request.
 //!
-//! The checks in `cpu`, `kernel`, `file_system`, `drive` and `irq` only read. Each returns a [`Finding`], which lists
+//! The checks in `cpu`, `kernel`, `file_system`, `drive`, `irq` and `network` only read. Each returns a [`Finding`], which lists
 //! the writes that would fix it, or tells the operator what to do. `state` makes those writes and undoes them. All
 //! access to the host goes through [`Root`], so the command also works on a copy of `/sys` and `/proc`.
 
@@ -11,6 +11,7 @@ mod file_system;
 mod finding;
 mod irq;
 mod kernel;
+mod network;
 mod report;
 mod root;
 mod state;
@@ -24,6 +25,7 @@ use clap::Args;
 use serde::Serialize;
 
 use self::broker::BrokerPlan;
+pub(crate) use self::broker::assumed_broker;
 use self::file_system::Mount;
 use self::finding::{Change, Finding};
 use self::root::Root;
@@ -173,5 +175,6 @@ fn inspect(root: &Root, plan: &BrokerPlan, log_dirs: &[PathBuf]) -> Inspection {
     findings.extend(without_drive);
     findings.extend(drive::check_queues(root, &drives));
     findings.extend(irq::check(root, &drives, &plan.layout));
+    findings.extend(network::check(root, plan));
     Inspection { findings, recommended: plan.recommended.clone() }
 }

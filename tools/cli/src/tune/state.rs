@@ -158,7 +158,7 @@ impl<'a> StateFile<'a> {
 
 fn require_root(root: &Root) -> Result<(), CliError> {
     let status = root.read("/proc/self/status").unwrap_or_default();
-    match status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().nth(1)) {
+    match crate::host::field(&status, "Uid:", 1) {
         Some("0") | None => Ok(()),
         Some(_) => Err(CliError::invalid("only root can change kernel settings; run the command with sudo")),
     }

@@ -214,6 +214,8 @@ fn two_socket_host_is_inspected_without_changing_it() {
         "ShouldChange writeback-throttling: 2000 (nvme0n1, nvme1n1, sda)",
         "ShouldChange irq-affinity: IRQ 140 of sda can run on the CPU of a shard",
         "Ok irq-affinity: the kernel manages the IRQs of nvme0n1, nvme1n1, nvme2c2n1 (192 in all)",
+        "Unknown network-queues: found no physical interface that is up",
+        "Unknown tcp-buffers: cannot read /proc/sys/net/ipv4/tcp_rmem",
     ];
     assert_eq!(inspection.summary(), expected);
     assert!(inspection.fix("locked-memory-limit").contains("LimitMEMLOCK=32M"), "64 rings take more than 8 MiB");
@@ -241,9 +243,53 @@ fn recorded_virtual_machine_is_inspected() {
         "ShouldChange io-completion-affinity: 1 (vda)",
         "ShouldChange writeback-throttling: 75000 (vda)",
         "Ok irq-affinity: the kernel manages the IRQs of vda (1 in all)",
+        "Unknown network-queues: found no physical interface that is up",
+        "Unknown tcp-buffers: cannot read /proc/sys/net/ipv4/tcp_rmem",
     ];
     assert_eq!(inspection.summary(), expected);
     assert_eq!(inspection.settings(), "memory.budget.bytes=6025MiB\nshard.cpus=none\nshards=2\n");
+}
+
+/// An interface with four queues on the second NUMA node, all of which interrupt one CPU.
+const NETWORK: &str = "
+/proc/sys/net/ipv4/tcp_rmem = 4096 131072 33554432
+/proc/sys/net/ipv4/tcp_wmem = 4096 16384 4194304
+/sys/class/net/lo/operstate = unknown
+/sys/class/net/eth0/device -> /sys/devices/pci9/0000:99:00.0
+/sys/class/net/eth0/queues/rx-{0-3}/rps_cpus = 00000000,00000000
+/sys/devices/pci9/0000:99:00.0/irq = 0
+/sys/devices/pci9/0000:99:00.0/local_cpulist = 32-63
+/sys/devices/pci9/0000:99:00.0/msi_irqs/{900-903} = msix
+/sys/kernel/irq/{900-903}/actions = eth0-Tx-Rx-{0-3}
+/proc/irq/{900-903}/smp_affinity_list = 0-127
+/proc/irq/{900-903}/effective_affinity_list = 0
+/sys/devices/pci9/0000:99:00.0/msi_irqs/{896-899} = msix
+/sys/kernel/irq/{896-899}/actions = virtio0-output.{0-3}
+/proc/irq/{896-899}/smp_affinity_list = {4-7}
+/proc/irq/{896-899}/effective_affinity_list = {4-7}
+";
+
+#[test]
+fn network_queues_interrupts_and_buffers_are_checked_and_changed() {
+    let tree = Tree::new(&format!("{TWO_SOCKET}{NETWORK}"));
+    let network = || tree.inspect(&[]).summary().into_iter().rev().take(3).collect::<Vec<_>>();
+    let expected = [
+        "ShouldChange tcp-buffers: up to 33554432 bytes (tcp_rmem); up to 4194304 bytes (tcp_wmem)",
+        "ShouldChange network-irqs: eth0 interrupts 1 CPU",
+        "ShouldChange network-queues: eth0 has 4 receive queues for 64 shards",
+    ];
+    assert_eq!(network(), expected);
+    let before = tree.snapshot();
+    tree.apply();
+    assert_eq!(tree.setting("/proc/sys/net/ipv4/tcp_wmem"), "4096 16384 16777216");
+    assert_eq!([900, 903].map(|irq| tree.setting(&format!("/proc/irq/{irq}/smp_affinity_list"))), ["63", "60"]);
+    tree.revert();
+    assert!(tree.snapshot() == before);
+
+    tree.add(
+        "/proc/irq/{900-903}/effective_affinity_list = {60-63}\n/sys/class/net/eth0/queues/rx-{0-3}/rps_cpus = 00,ff",
+    );
+    assert!(network()[1..].iter().all(|finding| finding.starts_with("Ok ")), "{:?}", network());
 }
 
 #[test]
@@ -482,7 +528,7 @@ fn text_and_json_explain_the_findings() {
     let report = Tree::new(VIRTUAL_MACHINE).run(&[]).unwrap();
     let text = report::text(&report);
     let change = format!("\n         Apply: {DEFRAG} from madvise to defer\n");
-    for part in ["\nCHANGE   huge-page-defrag: ", &change, "Fix: Run `sakia", "4 ok, 2 should change, 2 cannot be"] {
+    for part in ["\nCHANGE   huge-page-defrag: ", &change, "Fix: Run `sakia", "4 ok, 2 should change, 4 cannot be"] {
         assert!(text.contains(part), "{part:?} is not in:\n{text}");
     }
     let json = serde_json::to_value(&report).unwrap();

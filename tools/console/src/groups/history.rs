@@ -18,13 +18,13 @@ const SAMPLE_LIFETIME: Duration = Duration::from_mins(1);
 
 const RETENTION: Duration = Duration::from_mins(61);
 
-/// The number of points of all groups, which take 20 MB. Beyond 2,000 groups, all histories become shorter.
+/// The number of points of all groups, which take 32 MB. Beyond 2,000 groups, all histories become shorter.
 const POINTS_MAX: usize = 500_000;
 
 /// The age of the point with which the list of groups compares the lag.
 const TREND_PERIOD: Duration = Duration::from_mins(5);
 
-const EMPTY: &str = "The console has no samples yet, or the group has offsets in a topic that you may not describe.";
+const EMPTY: &str = "This is not known yet, or the group has offsets in a topic that you may not describe.";
 
 /// The history of each group. It outlasts the group by up to an hour, because its coordinator may only be down.
 #[derive(Default)]
@@ -41,6 +41,8 @@ pub(crate) struct GroupHistory {
 struct Point {
     time: Instant,
     records: Option<i64>,
+    /// The offsets in the partitions without a committed offset.
+    uncommitted: Option<i64>,
     millis: Option<i64>,
 }
 
@@ -57,7 +59,8 @@ impl LagHistory {
                 group.points.clear();
             }
             group.topics = names;
-            group.points.push_back(Point { time, records, millis: records.and(total.millis.value) });
+            let millis = records.and(total.age_text()).and(total.millis.value);
+            group.points.push_back(Point { time, records, uncommitted: total.uncommitted.exact(), millis });
         }
         let points_per_group = POINTS_MAX / self.0.len().max(1);
         self.0.retain(|_, group| {
@@ -96,15 +99,19 @@ pub(crate) fn lag_charts(
     let ages = (0..).map(|step| LAG_INTERVAL * step).take_while(|age| *age < range.length());
     let mut ages: Vec<Duration> = ages.collect();
     ages.reverse();
-    let chart = |title, unit, name, value: fn(&Point) -> Option<f64>| {
-        let times = ages.iter().map(|age| now_ms - i64::try_from(age.as_millis()).unwrap_or(0));
-        let values = ages.iter().map(|age| value(group?.sample_at(now, *age)?));
-        HistoryChart::at_times(title, unit, times.collect(), EMPTY).line(name, values.collect())
+    let values = |value: fn(&Point) -> Option<f64>| -> Vec<Option<f64>> {
+        ages.iter().map(|age| value(group?.sample_at(now, *age)?)).collect()
     };
-    [
-        chart("Lag", Unit::Count, "Offsets", |point| Some(point.records? as f64)),
-        chart("Time lag", Unit::Seconds, "Oldest record", |point| Some(point.millis? as f64 / 1e3)),
-    ]
+    let chart = |title, unit| {
+        let times = ages.iter().map(|age| now_ms - i64::try_from(age.as_millis()).unwrap_or(0));
+        HistoryChart::at_times(title, unit, times.collect(), EMPTY)
+    };
+    let mut offsets = chart("Lag", Unit::Count).line("Offsets", values(|point| Some(point.records? as f64)));
+    let uncommitted = values(|point| Some(point.uncommitted? as f64));
+    if uncommitted.iter().any(|offsets| *offsets > Some(0.0)) {
+        offsets = offsets.line("Without a committed offset", uncommitted);
+    }
+    [offsets, chart("Time lag", Unit::Seconds).line("Oldest record", values(|point| Some(point.millis? as f64 / 1e3)))]
 }
 
 #[cfg(test)]
@@ -120,7 +127,9 @@ mod tests {
     /// Adds a sample in which each group has this lag in each of two topics.
     fn record(history: &mut LagHistory, groups: usize, lag: i64) {
         let total = Total { value: Some(lag), is_partial: false };
-        let topics = || ["a", "b"].map(|name| (name.to_owned(), Lag { records: total, millis: total })).to_vec();
+        let topics = || {
+            ["a", "b"].map(|name| (name.to_owned(), Lag { records: total, millis: total, ..Lag::default() })).to_vec()
+        };
         history.record(at(lag), &(0..groups).map(|id| (id.to_string(), topics())).collect());
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::rc::Rc;
 
-use sakia_admin::lag::{CommittedOffsets, Lag, OffsetLags, TopicOffsets, lag_requests};
+use sakia_admin::lag::{CommittedOffsets, Lag, OffsetLags, TopicOffsets, lag_queries};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::client::SHARE;
 use sakia_protocol::ids::BrokerId;
@@ -12,6 +12,7 @@ use sakia_protocol::messages::describe_share_group_offsets::{DescribeShareGroupO
 use sakia_protocol::messages::list_groups::ListedGroup;
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
 
+use super::description::describe_groups;
 use super::history::LAG_INTERVAL;
 use crate::{PageContext, join_all};
 
@@ -32,14 +33,19 @@ pub(crate) async fn read_all(context: &PageContext, groups: &[(BrokerId, ListedG
             committed_offsets(context, groups[0].0, listed.collect()).await
         };
         let offsets = join_all(groups.chunk_by(|a, b| a.0 == b.0).map(of_coordinator)).await;
-        let offsets: BTreeMap<String, CommittedOffsets> = offsets.into_iter().flatten().collect();
-        let topics = || offsets.values().flat_map(|offsets| &offsets.0);
+        let mut offsets: BTreeMap<String, CommittedOffsets> = offsets.into_iter().flatten().collect();
+        let active = groups.iter().filter(|(_, it)| it.group_state != "Empty" && offsets.contains_key(&it.group_id));
+        let active: Vec<_> = active.map(|(id, it)| (*id, it.group_type.as_str(), it.group_id.as_str())).collect();
+        for group in describe_groups(context, active).await {
+            if let Some(offsets) = offsets.get_mut(&group.group_id) {
+                offsets.add_assigned_topics(context.metadata(), &group);
+            }
+        }
+        let topics = || offsets.values().flat_map(|offsets| offsets.0.values());
         let offset_count: usize = topics().map(|topic| topic.partitions.len()).sum();
         let lags = describe(context, topics()).await;
         let of_group = |(id, offsets): (String, CommittedOffsets)| {
-            let mut topics: TopicLags = offsets.0.iter().map(|it| (it.topic.name.clone(), lags.of_topic(it))).collect();
-            topics.sort_by(|a, b| a.0.cmp(&b.0));
-            (id, topics)
+            (id, offsets.0.into_iter().map(|(name, offsets)| (name, lags.of_topic(&offsets))).collect())
         };
         Ok::<_, Infallible>((offsets.into_iter().map(of_group).collect(), groups.len() + offset_count))
     };
@@ -83,17 +89,17 @@ pub(crate) async fn describe<'a>(
     context: &PageContext,
     topics: impl IntoIterator<Item = &'a TopicOffsets>,
 ) -> OffsetLags {
-    let requests = lag_requests(topics);
-    let of_leader = requests.chunk_by(|a, b| a.0 == b.0).map(async |requests| {
+    let queries = lag_queries(topics);
+    let of_leader = queries.chunk_by(|a, b| a.leader == b.leader).map(async |queries| {
         let mut responses = Vec::new();
-        for (leader, request) in requests {
-            responses.push(context.call_or_report(*leader, request).await.map(|(_, response)| response));
+        for query in queries {
+            responses.push(context.call_or_report(query.leader, &query.request).await.map(|(_, response)| response));
         }
         responses
     });
     let mut lags = OffsetLags::default();
-    for ((_, request), response) in requests.iter().zip(join_all(of_leader).await.into_iter().flatten()) {
-        lags.add(request, response.unwrap_or_default());
+    for (query, response) in queries.iter().zip(join_all(of_leader).await.into_iter().flatten()) {
+        lags.add(query, response.unwrap_or_default());
     }
     lags
 }

@@ -7,9 +7,11 @@ pub(crate) mod description;
 pub(crate) mod history;
 pub(crate) mod lag;
 
+use sakia_admin::lag::Lag;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
+use serde::Serialize;
 
 use crate::{Level, PageContext};
 
@@ -24,4 +26,19 @@ pub(crate) async fn list_groups(context: &PageContext) -> Vec<(BrokerId, ListedG
         groups.extend(response.groups.into_iter().map(|group| (coordinator, group)));
     }
     groups
+}
+
+/// A [`Lag`] as the templates show it. A field is `None` if it is unknown.
+#[derive(Serialize)]
+pub(crate) struct LagView {
+    offsets: Option<String>,
+    age: Option<String>,
+    /// Whether partitions without a committed offset have records.
+    has_uncommitted: bool,
+}
+
+impl From<Lag> for LagView {
+    fn from(lag: Lag) -> Self {
+        Self { offsets: lag.to_text(), age: lag.age_text(), has_uncommitted: lag.uncommitted.value > Some(0) }
+    }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use minijinja::Value;
 use sakia_admin::bill::readers::{self, ReadUsage, TieredReads};
 use sakia_admin::bill::{
-    Bill, BillReport, BrokerUsage, CLIENT_METRIC_PREFIXES, ClientCost, METRIC_PREFIXES, PricesInUse,
-    TOPIC_METRIC_PREFIXES, TopicCost,
+    Attribution, Bill, BillReport, BrokerUsage, CLIENT_METRIC_PREFIXES, Charges, ClientCost, METRIC_PREFIXES,
+    OwnerCost, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost,
 };
 use sakia_admin::chart::{HistoryChart, Unit};
 use sakia_admin::metrics::ClusterMetrics;
@@ -31,6 +31,8 @@ const HOUR_SECONDS: f64 = 3600.0;
 #[serde(rename_all = "snake_case")]
 enum Tab {
     Causes,
+    /// The whole bill by client and topic.
+    Owners,
     /// Cross-zone traffic by client.
     Zones,
     Topics,
@@ -44,21 +46,23 @@ impl Tab {
     fn parse(context: &PageContext) -> Result<Self, PageError> {
         match context.param("tab") {
             None | Some("causes") => Ok(Self::Causes),
+            Some("owners") => Ok(Self::Owners),
             Some("zones") => Ok(Self::Zones),
             Some("topics") => Ok(Self::Topics),
             Some("clients") => Ok(Self::Clients),
             Some("principals") => Ok(Self::Principals),
             Some("reads") => Ok(Self::Reads),
-            Some(_) => {
-                Err(PageError::bad_parameter("tab", "must be causes, zones, topics, clients, principals or reads"))
-            }
+            Some(_) => Err(PageError::bad_parameter(
+                "tab",
+                "must be causes, owners, zones, topics, clients, principals or reads",
+            )),
         }
     }
 
     fn metric_prefixes(self) -> &'static [&'static str] {
         match self {
             Self::Causes | Self::Zones => &[],
-            Self::Topics => TOPIC_METRIC_PREFIXES,
+            Self::Owners | Self::Topics => TOPIC_METRIC_PREFIXES,
             Self::Clients | Self::Principals | Self::Reads => readers::METRIC_PREFIXES,
         }
     }
@@ -75,7 +79,11 @@ struct View<'a> {
     caveat: Option<String>,
     /// The description and the cost of each client.
     clients: Vec<(String, ClientCost)>,
+    owners: Vec<OwnerCost>,
     topics: Vec<TopicCost>,
+    /// The part of the bill that belongs to no topic, and the whole of it.
+    without_topic: Charges,
+    total: Charges,
     /// The name of the row for the topics that the user may not describe, or that exceed the limit on series.
     other_topics: &'static str,
     /// The principal, the client ID and the topic, of which the tab leaves some empty, with their reads.
@@ -102,6 +110,7 @@ struct PriceRow {
 struct Parsed {
     bill: Bill,
     clients: Vec<ClientCost>,
+    owners: Vec<OwnerCost>,
     topics: Vec<TopicCost>,
     reads: TieredReads,
     unmeasured: Vec<i32>,
@@ -112,6 +121,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let tab = Tab::parse(context)?;
     let range = TimeRange::parse(context)?;
     let columns: &[&str] = match tab {
+        Tab::Owners => &["-cost", "name"],
         Tab::Zones => &["-cost", "name", "-bytes"],
         Tab::Topics => &["-cost", "name", "-bytes", "-saving"],
         _ => &["-cost", "name", "-bytes", "-requests"],
@@ -121,11 +131,13 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let mut metrics = context.metrics(None, &prefixes, range.length()).await;
     let pages: Vec<_> =
         metrics.brokers.iter_mut().map(|broker| (broker.id, std::mem::take(&mut broker.page))).collect();
-    let Parsed { bill, clients, topics, reads, unmeasured } = blocking(move || parse(&pages)).await;
+    let Parsed { bill, clients, owners, topics, reads, unmeasured } = blocking(move || parse(&pages)).await;
     for id in &unmeasured {
         context.notice(Level::Warning, format!("Broker {id} has not reported its costs yet."));
     }
     let (clients, client_pagination) = list.paginate(select_clients(clients, &list));
+    let without_topic = bill.charges_beyond(topics.iter().map(|topic| topic.charges).sum());
+    let (owners, owner_pagination) = list.paginate(select_owners(owners, &list));
     let (topics, topic_pagination) = list.paginate(select_topics(topics, &list));
     let (readers, reader_pagination) = list.paginate(select_readers(&reads, tab, &list));
     let view = View {
@@ -136,12 +148,16 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         charts: if tab == Tab::Causes { charts(&metrics, &bill) } else { Vec::new() },
         caveat: metrics.caveat(),
         clients: clients.into_iter().map(|client| (client.description(), client)).collect(),
+        owners,
         topics,
+        without_topic,
+        total: bill.charges_beyond(Charges::default()),
         other_topics: OTHER,
         readers,
         gap: reads.gap(),
         has_attribution: reads.attributing_brokers > 0,
         pagination: match tab {
+            Tab::Owners => owner_pagination,
             Tab::Zones => client_pagination,
             Tab::Topics => topic_pagination,
             _ => reader_pagination,
@@ -175,7 +191,15 @@ fn parse(pages: &[(i32, String)]) -> Parsed {
         }
     }
     let bill = Bill::new(&usages);
-    Parsed { clients: bill.clients(), topics: bill.topics(), bill, reads, unmeasured }
+    let attribution = Attribution::new(&bill);
+    Parsed {
+        clients: bill.clients(),
+        owners: attribution.owners(),
+        topics: attribution.topics(),
+        bill,
+        reads,
+        unmeasured,
+    }
 }
 
 /// Draws the rates per hour, so that they cannot be mistaken for the monthly amounts of the bill.
@@ -207,16 +231,30 @@ fn select_clients(mut clients: Vec<ClientCost>, list: &ListQuery) -> Vec<ClientC
     clients
 }
 
+fn select_owners(mut owners: Vec<OwnerCost>, list: &ListQuery) -> Vec<OwnerCost> {
+    fn names(owner: &OwnerCost) -> [&str; 3] {
+        [&owner.principal, &owner.client_id, &owner.topic].map(|name| name.as_deref().unwrap_or_default())
+    }
+    owners.retain(|owner| names(owner).iter().any(|name| list.matches(name)));
+    owners.sort_by(|a, b| {
+        list.order(match list.column() {
+            "name" => names(a).cmp(&names(b)),
+            _ => a.charges.total.per_month.total_cmp(&b.charges.total.per_month),
+        })
+    });
+    owners
+}
+
 /// `topics` must be ordered by name.
 fn select_topics(mut topics: Vec<TopicCost>, list: &ListQuery) -> Vec<TopicCost> {
     topics.retain(|topic| list.matches(&topic.topic));
-    let saving = |topic: &TopicCost| topic.avoided - topic.wal;
+    let saving = |topic: &TopicCost| topic.avoided - topic.charges.wal;
     topics.sort_by(|a, b| {
         list.order(match list.column() {
             "name" => a.topic.cmp(&b.topic),
             "bytes" => a.uploaded_bytes.so_far.total_cmp(&b.uploaded_bytes.so_far),
             "saving" => saving(a).per_month.total_cmp(&saving(b).per_month),
-            _ => a.wal.per_month.total_cmp(&b.wal.per_month),
+            _ => a.charges.total.per_month.total_cmp(&b.charges.total.per_month),
         })
     });
     topics
@@ -278,12 +316,13 @@ mod tests {
         let topic = TopicCost {
             topic: OTHER.to_owned(),
             uploaded_bytes: amount,
-            wal: amount,
+            charges: Charges { wal: amount, ..Charges::default() },
             avoided: amount,
             saving: Some(amount),
         };
-        let cases: [(Tab, &[&str]); 4] = [
+        let cases: [(Tab, &[&str]); 5] = [
             (Tab::Causes, &["$518,400.00", "50%", "<polyline", "headline neutral", "$1,036,800.00", "about 17 ms"]),
+            (Tab::Owners, &["billing", "The cluster, and deleted topics", "$1,036,800.00"]),
             (Tab::Zones, &["billing", "3 KiB", "read across zones (ended)"]),
             (Tab::Topics, &["Other topics", "2 KiB", "$7.00"]),
             (Tab::Clients, &["audit", "$3.00"]),
@@ -297,7 +336,10 @@ mod tests {
                 charts: charts(&metrics, &bill),
                 caveat: None,
                 clients: bill.clients().into_iter().map(|client| (client.description(), client)).collect(),
+                owners: Attribution::new(&bill).owners(),
                 topics: vec![topic.clone()],
+                without_topic: Charges::default(),
+                total: bill.charges_beyond(Charges::default()),
                 other_topics: OTHER,
                 readers: vec![(["User:a", "audit", "orders"], ReadUsage { dollars: 3.0, ..ReadUsage::default() })],
                 gap: None,

@@ -1,11 +1,12 @@
-//! The page of one group: its members, its lag over time, and its lag in each partition.
+//! The page of one group: its members, its lag over time, why it is behind in each topic, and each partition.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use minijinja::Value;
 use sakia_admin::format::clip;
-use sakia_admin::lag::{CommittedOffsets, Lag, TopicOffsets};
+use sakia_admin::lag::{ACTIVITY_METRICS, Activity, GroupReport, PartitionLag, TopicLag};
 use sakia_admin::metadata::TopicMetadata;
 use sakia_io::{now, wall_clock_ms};
 use sakia_metadata::acl::{AclOperation, ResourceType};
@@ -17,8 +18,8 @@ use serde::Serialize;
 use crate::chart::{self, TimeRange};
 use crate::groups::description::describe_groups;
 use crate::groups::history::lag_charts;
-use crate::groups::{lag, list_groups};
-use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination};
+use crate::groups::{LagView, lag, list_groups};
+use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination, join};
 
 /// The number of assigned topics, and of ranges of partitions in each, that a member's row shows.
 const ASSIGNED_TOPICS_MAX: usize = 3;
@@ -34,7 +35,10 @@ struct View<'a> {
     coordinator: i32,
     member_count: usize,
     topic_count: usize,
-    lag: Lag,
+    lag: LagView,
+    topics: Vec<TopicRow<'a>>,
+    topic_pagination: Pagination,
+    may_read_metrics: bool,
     range: TimeRange,
     charts: Vec<Value>,
     partitions: Vec<PartitionRow<'a>>,
@@ -44,12 +48,21 @@ struct View<'a> {
 }
 
 #[derive(Serialize)]
+struct TopicRow<'a> {
+    topic: &'a str,
+    lag: LagView,
+    produce_rate: Option<f64>,
+    consume_rate: Option<f64>,
+    explanation: String,
+}
+
+#[derive(Serialize)]
 struct PartitionRow<'a> {
     topic: &'a str,
     index: i32,
     committed: Option<i64>,
     end: Option<i64>,
-    lag: Lag,
+    lag: LagView,
     /// Whether records that the group has not consumed have been deleted.
     is_below_start: bool,
     client_id: Option<&'a str>,
@@ -64,6 +77,7 @@ struct MemberRow<'a> {
     instance_id: Option<&'a str>,
     client_id: &'a str,
     host: &'a str,
+    throttled_ratio: Option<f64>,
     partition_count: usize,
     /// The first assigned topics, each with its ranges of partitions.
     first_topics: Vec<(&'a str, String)>,
@@ -73,27 +87,13 @@ struct MemberRow<'a> {
 /// The topics of a member that exist and that the user may describe, each with its partitions in order.
 type Assignment = Vec<(Arc<TopicMetadata>, Vec<i32>)>;
 
-/// A partition in which the group has a committed offset or a member.
-struct GroupPartition<'a> {
-    topic: &'a Arc<TopicMetadata>,
-    /// The offset, and the entry that has it.
-    committed: Option<(i64, &'a TopicOffsets)>,
-    members: Vec<&'a MemberDescription>,
-}
-
-impl GroupPartition<'_> {
-    /// Returns the offset about which the leader is asked. Without a commit, only the high watermark is of interest.
-    fn position(&self) -> i64 {
-        self.committed.map_or(i64::MAX, |(offset, _)| offset)
-    }
-}
-
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     // The empty string is a legal group ID.
     let id = context.param("id").unwrap_or_default();
     let list = ListQuery::parse(context, &["topic", "-lag", "-time"])?;
     let range = TimeRange::parse_or_hour(context)?;
     let member_list = ListQuery::parse_prefixed(context, "members_", &["client"])?.with_page_size(20);
+    let topic_list = ListQuery::parse_prefixed(context, "topics_", &["-lag"])?.with_page_size(20);
     let (coordinator, mut group) = describe(context, id).await?;
     group.members.sort_by(|a, b| member_list.order((&a.client_id, &a.member_id).cmp(&(&b.client_id, &b.member_id))));
     let assignments: Vec<Assignment> = group.members.iter().map(|member| visible_assignment(context, member)).collect();
@@ -101,43 +101,27 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     if offsets.is_none() {
         context.notice(Level::Warning, "The coordinator has not returned the group's committed offsets.");
     }
-    let (_, offsets) = offsets.unwrap_or_default();
-    let partitions = group_partitions(&offsets, &group.members, &assignments);
-    let positions = positions(&partitions);
-    let lags = lag::describe(context, &positions).await;
+    let (_, mut offsets) = offsets.unwrap_or_default();
+    offsets.add_assigned_topics(context.metadata(), &group);
+    let (lags, activity) = join(lag::describe(context, offsets.0.values()), read_activity(context, id)).await;
     let histories = context.services().histories.lag.borrow();
     let history = histories.get(id, |topic| context.metadata().topics.contains_key(topic));
     let charts = lag_charts(history, range, now(), wall_clock_ms());
 
-    let rows = partitions.iter().map(|(&(topic, index), partition)| {
-        let log = lags.get(partition.topic, index, partition.position());
-        PartitionRow {
-            topic,
-            index,
-            committed: partition.committed.map(|(offset, _)| offset),
-            end: log.map(|log| log.high_watermark),
-            lag: partition.committed.map(|(offset, entry)| lags.of_partition(entry, index, offset)).unwrap_or_default(),
-            is_below_start: partition
-                .committed
-                .zip(log)
-                .is_some_and(|((offset, _), log)| offset < log.log_start_offset),
-            client_id: partition.members.first().map(|member| member.client_id.as_str()),
-            host: partition.members.first().map(|member| member.client_host.as_str()),
-            other_members: partition.members.len().saturating_sub(1),
-        }
-    });
-    let mut rows: Vec<PartitionRow<'_>> = rows.collect();
-    let topic_count = rows.chunk_by(|a, b| a.topic == b.topic).count();
-    let lag = rows.iter().map(|row| row.lag).collect();
-    rows.retain(|row| list.matches(row.topic));
-    rows.sort_by(|a, b| {
+    let GroupReport { total, mut topics, mut partitions } =
+        GroupReport::new(&group.members, &offsets, &lags, &activity);
+    let topic_count = topics.len();
+    topics.sort_by(|a, b| topic_list.order(a.lag.max().cmp(&b.lag.max())));
+    partitions.retain(|row| list.matches(row.topic));
+    partitions.sort_by(|a, b| {
         list.order(match list.column() {
-            "lag" => a.lag.records.value.cmp(&b.lag.records.value),
+            "lag" => a.lag.max().cmp(&b.lag.max()),
             "time" => a.lag.millis.value.cmp(&b.lag.millis.value),
             _ => a.topic.cmp(b.topic),
         })
     });
-    let (rows, pagination) = list.paginate(rows);
+    let (topics, topic_pagination) = topic_list.paginate(topics);
+    let (partitions, pagination) = list.paginate(partitions);
     let (members, member_pagination) = member_list.paginate(group.members.iter().zip(&assignments).collect());
     let view = View {
         id,
@@ -148,15 +132,27 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         coordinator: coordinator.get(),
         member_count: group.members.len(),
         topic_count,
-        lag,
+        lag: total.into(),
+        topics: topics.iter().map(topic_row).collect(),
+        topic_pagination,
+        may_read_metrics: context.can_describe_cluster(),
         range,
         charts: chart::draw(charts),
-        partitions: rows,
+        partitions: partitions.iter().map(partition_row).collect(),
         pagination,
-        members: members.into_iter().map(|(member, assignment)| member_row(member, assignment)).collect(),
+        members: members.into_iter().map(|(member, assignment)| member_row(member, assignment, &activity)).collect(),
         member_pagination,
     };
     Ok(Page::new("group.html", format!("Group {}", clip(id, 120)), view))
+}
+
+async fn read_activity(context: &PageContext, id: &str) -> Activity {
+    if !context.can_describe_cluster() {
+        return Activity::default();
+    }
+    let metrics = context.metrics(None, ACTIVITY_METRICS, Duration::ZERO).await;
+    let is_partial = metrics.missing.iter().any(|id| !context.metadata().brokers[id].is_fenced);
+    Activity::new(id, metrics.brokers.iter().map(|broker| broker.page.as_str()), is_partial)
 }
 
 /// Finds the group in the brokers' lists. FindCoordinator would create `__consumer_offsets` in a new cluster.
@@ -194,45 +190,39 @@ fn visible_assignment(context: &PageContext, member: &MemberDescription) -> Assi
     topics.collect()
 }
 
-/// Returns the partitions by topic name and index.
-fn group_partitions<'a>(
-    offsets: &'a CommittedOffsets,
-    members: &'a [MemberDescription],
-    assignments: &'a [Assignment],
-) -> BTreeMap<(&'a str, i32), GroupPartition<'a>> {
-    let mut partitions = BTreeMap::new();
-    for entry in &offsets.0 {
-        let topic = &entry.topic;
-        for &(index, offset) in &entry.partitions {
-            let partition = GroupPartition { topic, committed: Some((offset, entry)), members: Vec::new() };
-            partitions.insert((topic.name.as_str(), index), partition);
-        }
+fn topic_row<'a>(topic: &TopicLag<'a>) -> TopicRow<'a> {
+    TopicRow {
+        topic: topic.topic,
+        lag: topic.lag.into(),
+        produce_rate: topic.produce_rate,
+        consume_rate: topic.consume_rate,
+        explanation: topic.explanation(),
     }
-    for (member, assignment) in members.iter().zip(assignments) {
-        for (topic, indexes) in assignment {
-            for &index in indexes {
-                let uncommitted = GroupPartition { topic, committed: None, members: Vec::new() };
-                partitions.entry((topic.name.as_str(), index)).or_insert(uncommitted).members.push(member);
-            }
-        }
-    }
-    partitions
 }
 
-fn positions(partitions: &BTreeMap<(&str, i32), GroupPartition<'_>>) -> Vec<TopicOffsets> {
-    let of_partition = |((_, index), partition): (&(&str, i32), &GroupPartition<'_>)| {
-        TopicOffsets::new(partition.topic.clone(), vec![(*index, partition.position())])
-    };
-    partitions.iter().map(of_partition).collect()
+fn partition_row<'a>(partition: &PartitionLag<'a>) -> PartitionRow<'a> {
+    let member = partition.members.first().copied();
+    PartitionRow {
+        topic: partition.topic,
+        index: partition.index,
+        committed: partition.committed,
+        end: partition.log.map(|log| log.end),
+        lag: partition.lag.into(),
+        is_below_start: partition.committed.zip(partition.log).is_some_and(|(offset, log)| offset < log.start),
+        client_id: member.map(|member| member.client_id.as_str()),
+        host: member.map(|member| member.client_host.as_str()),
+        other_members: partition.members.len().saturating_sub(1),
+    }
 }
 
-fn member_row<'a>(member: &'a MemberDescription, assignment: &'a Assignment) -> MemberRow<'a> {
+fn member_row<'a>(member: &'a MemberDescription, assignment: &'a Assignment, activity: &Activity) -> MemberRow<'a> {
     let first_topics = assignment.iter().take(ASSIGNED_TOPICS_MAX);
     MemberRow {
         id: &member.member_id,
         instance_id: member.instance_id.as_deref(),
         client_id: &member.client_id,
         host: &member.client_host,
+        throttled_ratio: activity.throttled_ratio(member),
         partition_count: assignment.iter().map(|(_, indexes)| indexes.len()).sum(),
         first_topics: first_topics.map(|(topic, indexes)| (topic.name.as_str(), format_ranges(indexes))).collect(),
         topic_count: assignment.len(),

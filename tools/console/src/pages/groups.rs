@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::topic::{TopicTabs, find_topic};
 use crate::groups::description::describe_groups;
 use crate::groups::lag::{self, TopicLags};
-use crate::groups::list_groups;
+use crate::groups::{LagView, list_groups};
 use crate::{ListQuery, Page, PageContext, PageError, Pagination};
 
 /// The number of a group's topics that a row names.
@@ -42,7 +42,9 @@ struct GroupRow {
 struct LagSample {
     first_topics: Vec<String>,
     topic_count: usize,
+    #[serde(skip)]
     lag: Lag,
+    view: LagView,
     /// The change of the lag in records in the last five minutes.
     change: Option<i64>,
 }
@@ -59,6 +61,7 @@ impl LagSample {
             first_topics: topics.iter().take(NAMED_TOPICS_MAX).map(|(name, _)| name.clone()).collect(),
             topic_count: topics.len(),
             lag,
+            view: lag.into(),
             change: lag.records.exact().zip(earlier).map(|(current, earlier)| current - earlier),
         })
     }
@@ -85,7 +88,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         let by_column = match list.column() {
             "state" => a.listed.group_state.cmp(&b.listed.group_state),
             "type" => a.listed.group_type.cmp(&b.listed.group_type),
-            "lag" => by_sample(|sample| sample.lag.records.value),
+            "lag" => by_sample(|sample| sample.lag.max().or(sample.lag.min())),
             "time" => by_sample(|sample| sample.lag.millis.value),
             "change" => by_sample(|sample| sample.change),
             _ => by_id,

@@ -27,6 +27,8 @@ struct View {
     problems: Vec<Problem>,
     advice: Vec<Advice>,
     counts: Counts,
+    /// Whether the counts of partitions with problems may lack some, because nothing updates the metadata.
+    is_stale: bool,
     broker_count: usize,
     available_brokers: usize,
     zones: Vec<Zone>,
@@ -72,13 +74,10 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
             health.add(checks::UNCHECKED, format!("log directories of broker {id}"));
         }
         topology.apply_metrics(&gathered, context.missing_brokers());
-        health.check_controller_contact(&gathered);
         for (id, response) in log_dirs {
             health.check_log_dirs(id.get(), &response.results);
         }
         metrics = Some(gathered);
-    } else if context.is_stale() {
-        health.add(checks::NO_BROKER, format!("{} registered", topology.brokers.len()));
     }
     health.check_metadata(context.metadata(), &topology);
     for broker in metrics.iter().flat_map(|metrics| &metrics.brokers) {
@@ -104,6 +103,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         problems: health.findings.iter().filter(|it| it.check.severity > Severity::Healthy).map(problem).collect(),
         advice,
         counts: topology.counts,
+        is_stale: health.has(checks::NO_CONTROLLER) || health.has(checks::NO_BROKER),
         broker_count: topology.brokers.len(),
         available_brokers: topology.available_brokers(),
         unlisted_brokers: topology.brokers.len().saturating_sub(BROKERS_MAX),
@@ -116,9 +116,10 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
 
 fn problem(Finding { check, affected }: &Finding) -> Problem {
     let page = match check.id {
-        "offline_partitions" | "under_min_isr_partitions" | "under_replicated_partitions" => {
-            "/topics?unhealthy=1&internal=1"
-        }
+        "offline_partitions"
+        | "under_min_isr_partitions"
+        | "under_replicated_partitions"
+        | "unresponsive_partitions" => "/topics?unhealthy=1&internal=1",
         "tiered_log_gaps" | "expiring_tiered_storage" => "/topics",
         "hanging_transactions" => "/transactions",
         "unavailable_stores"

@@ -32,14 +32,37 @@ const CONCURRENT_READS: usize = 4;
 /// The time after which a page settles for the records that it has.
 const READ_TIME: Duration = Duration::from_secs(3);
 
+/// The form, with the text that the user has entered.
 #[derive(Serialize)]
-struct View<'a> {
+struct Form<'a> {
     topic: TopicTabs,
     partition_count: usize,
-    partition: Option<i32>,
+    partition: Option<&'a str>,
     offset: Option<&'a str>,
     time: Option<&'a str>,
     search: Option<&'a str>,
+    /// What is wrong with these values. The page then has no records.
+    mistake: Option<String>,
+}
+
+impl<'a> Form<'a> {
+    fn new(context: &'a PageContext, topic: &TopicMetadata) -> Self {
+        Self {
+            topic: TopicTabs::new(context, topic),
+            partition_count: topic.partitions.len(),
+            partition: context.param("partition"),
+            offset: context.param("offset"),
+            time: context.param("time"),
+            search: context.param("q"),
+            mistake: None,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct View<'a> {
+    #[serde(flatten)]
+    form: Form<'a>,
     progress: Option<SearchProgress>,
     /// The partition at which a search goes on once it has finished those of this page.
     rest: Option<i32>,
@@ -77,7 +100,8 @@ impl Start {
                 offset.map(Self::Offset).ok_or_else(|| PageError::bad_parameter("offset", "must be a number from 0 up"))
             }
             (None, Some(text)) => parse_time(text, wall_clock_ms()).map(Self::Time).ok_or_else(|| {
-                let forms = "a time in UTC such as 2026-01-31 14:00, milliseconds since 1970, or an age such as 15m";
+                let forms =
+                    "a time in UTC such as 2026-01-31 14:00, seconds or milliseconds since 1970, or an age such as 15m";
                 PageError::bad_parameter("time", format!("must be {forms}"))
             }),
             (None, None) if context.flag("oldest") || context.param("q").is_some() => Ok(Self::Oldest),
@@ -103,6 +127,15 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         RecordAccess::NeedsConsent => return Err(PageError::AnonymousRecordsDisabled),
     }
     let topic = find_topic(context, context.required("topic")?, AclOperation::Read)?;
+    Ok(read_page(context, &topic).await.unwrap_or_else(|error| {
+        let form = Form { mistake: Some(error.to_string()), ..Form::new(context, &topic) };
+        let page = Page::new("records.html", topic.name.as_str(), form).without_refresh();
+        Page { status: error.into_page().status, ..page }
+    }))
+}
+
+/// Fails only if a parameter is wrong.
+async fn read_page(context: &PageContext, topic: &TopicMetadata) -> Result<Page, PageError> {
     let start = Start::parse(context)?;
     let partition = context.parsed::<i32>("partition")?;
     let search = parse_search(context, &start)?;
@@ -117,7 +150,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         let last = topic.partitions.len().saturating_sub(1);
         return Err(PageError::NotFound(format!("The topic {name} has the partitions 0 to {last}, but not {index}.")));
     }
-    let SelectedLogs { logs, with_records, first_omitted, is_empty } = select_logs(context, &topic, &candidates).await;
+    let SelectedLogs { logs, with_records, first_omitted, is_empty } = select_logs(context, topic, &candidates).await;
     if first_omitted.is_some() && search.is_none() {
         let text = format!("Only the first {PARTITIONS_MAX} of {with_records} partitions with records are read.");
         context.notice(Level::Info, format!("{text} Enter a partition to read another one."));
@@ -142,7 +175,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         let chunk = chunk.iter().filter_map(|log| Some(reader.read(log, *position.0.get(&log.partition)?)));
         reads.extend(join_all(chunk).await);
     }
-    let (mut records, reached) = merge(reads, direction, limit);
+    let (mut records, reached) = merge(reads, direction, limit, wall_clock_ms());
     let progress = search.map(|_| {
         if let Some(error) = reader.decoder.as_ref().and_then(|decoder| decoder.first_error()) {
             let text = "Some keys or values were searched only as raw bytes, because they could not be decoded";
@@ -163,12 +196,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let has_older = logs.iter().any(|log| older.0.get(&log.partition).is_some_and(|at| *at > log.offsets.start));
     let has_newer = logs.iter().any(|log| newer.0.get(&log.partition).is_some_and(|at| *at < log.offsets.end));
     let view = View {
-        topic: TopicTabs::new(context, &topic),
-        partition_count: topic.partitions.len(),
-        partition,
-        offset: context.param("offset"),
-        time: context.param("time"),
-        search,
+        form: Form::new(context, topic),
         progress,
         rest: if matches!(start, Start::Position(..)) { rest } else { first_omitted },
         is_live,
@@ -291,12 +319,9 @@ async fn list_offsets(context: &PageContext, topic: &str, logs: &[PartitionLog],
     offsets
 }
 
-/// Parses milliseconds since the epoch, a date with an optional time in UTC, or an age.
+/// Parses a number since the epoch, a date with an optional time in UTC, or an age.
 fn parse_time(text: &str, now_ms: i64) -> Option<i64> {
-    match text.trim().parse::<i64>() {
-        Ok(timestamp_ms) => (timestamp_ms >= 0).then_some(timestamp_ms),
-        Err(_) => parse::timestamp_ms(text.trim(), now_ms),
-    }
+    parse::epoch_ms(text.trim()).or_else(|| parse::timestamp_ms(text.trim(), now_ms))
 }
 
 #[cfg(test)]
@@ -305,7 +330,7 @@ mod tests {
 
     #[test]
     fn time_is_a_date_a_timestamp_or_an_age() {
-        let times = [" 1970-01-02", "1234", "15m", "-1"].map(|text| parse_time(text, 1_000_000));
-        assert_eq!(times, [Some(86_400_000), Some(1234), Some(100_000), None]);
+        let times = [" 1970-01-02", "1234", "1800000000", "15m", "-1"].map(|text| parse_time(text, 1_000_000));
+        assert_eq!(times, [Some(86_400_000), Some(1234), Some(1_800_000_000_000), Some(100_000), None]);
     }
 }

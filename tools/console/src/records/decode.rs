@@ -2,6 +2,7 @@
 //!
 //! This module runs on the blocking pool. Its memory and CPU time are bounded whatever the batches decompress to.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use super::Direction;
 use super::payload::Payload;
 use super::schemas::PageDecoder;
 use super::search::Search;
+use crate::templates::escaped_len;
 
 /// A batch that decompresses to more than this is not shown. Decoding a response also stops after this many bytes.
 const DECOMPRESSED_BYTES_MAX: usize = 8 << 20;
@@ -28,13 +30,17 @@ pub(crate) struct DisplayLimits {
     key_bytes: usize,
     value_bytes: usize,
     headers: usize,
+    /// The limit for the key or the value of one header, and that for all headers together.
     header_bytes: usize,
+    all_header_bytes: usize,
 }
 
 impl DisplayLimits {
-    pub(crate) const LIST: Self = Self { key_bytes: 500, value_bytes: 3000, headers: 6, header_bytes: 100 };
+    pub(crate) const LIST: Self =
+        Self { key_bytes: 500, value_bytes: 3000, headers: 6, header_bytes: 100, all_header_bytes: 1200 };
     /// The limits for a record on a page of its own.
-    pub(crate) const SINGLE: Self = Self { key_bytes: 20_000, value_bytes: 120_000, headers: 50, header_bytes: 600 };
+    pub(crate) const SINGLE: Self =
+        Self { key_bytes: 20_000, value_bytes: 120_000, headers: 250, header_bytes: 60_000, all_header_bytes: 60_000 };
 }
 
 /// A record, or a batch whose records cannot be shown.
@@ -74,9 +80,14 @@ impl RecordContent {
         // The value comes first, because binary keys can look like schema IDs and use up the lookups of the page.
         let value = record.value.map(|value| Payload::decode(value, limits.value_bytes, decoder));
         let key = record.key.map(|key| Payload::decode(key, limits.key_bytes, decoder));
-        let part = |bytes: &[u8]| Payload::new(bytes, limits.header_bytes);
-        let headers = record.headers.into_iter().take(limits.headers).map(|it| (part(it.key), it.value.map(part)));
-        let headers: Vec<(Payload, Option<Payload>)> = headers.collect();
+        let remaining = Cell::new(limits.all_header_bytes);
+        let part = |bytes: &[u8]| {
+            let payload = Payload::new(bytes, limits.header_bytes.min(remaining.get()));
+            remaining.update(|bytes| bytes - payload.text.chars().map(escaped_len).sum::<usize>());
+            payload
+        };
+        let shown = record.headers.into_iter().take(limits.headers).take_while(|_| remaining.get() > 0);
+        let headers: Vec<(Payload, Option<Payload>)> = shown.map(|it| (part(it.key), it.value.map(part))).collect();
         let header_parts = headers.iter().flat_map(|(key, value)| std::iter::once(key).chain(value));
         let is_truncated = headers.len() < record.headers.len()
             || key.iter().chain(&value).chain(header_parts).any(|payload| payload.is_truncated);

@@ -73,12 +73,22 @@ pub(crate) struct PartitionRecords {
 /// Selects up to `limit` records in the order of `direction`, and returns them with the position after them.
 ///
 /// Producers choose timestamps, so they decide only between partitions. Each partition stays in offset order.
-pub(crate) fn merge(mut reads: Vec<PartitionRecords>, direction: Direction, limit: usize) -> (Vec<Entry>, Position) {
-    let mut entries = Vec::new();
+/// Among the newest records, those that are dated after `now_ms` take only their partition's share of the page before
+/// the others, which they would otherwise hide until that date.
+pub(crate) fn merge(
+    mut reads: Vec<PartitionRecords>,
+    direction: Direction,
+    limit: usize,
+    now_ms: i64,
+) -> (Vec<Entry>, Position) {
+    let share = (limit / reads.len().max(2)).max(1);
+    let mut entries: Vec<Entry> = Vec::new();
     while entries.len() < limit {
+        let has_had_share = |partition| entries.iter().filter(|entry| entry.partition == partition).count() >= share;
+        let recency = |next: &Entry| (next.timestamp_ms <= now_ms || !has_had_share(next.partition), next.timestamp_ms);
         let unfinished = reads.iter_mut().filter(|read| !read.entries.is_empty());
         let next = match direction {
-            Direction::Backward => unfinished.max_by_key(|read| read.entries[0].timestamp_ms),
+            Direction::Backward => unfinished.max_by_key(|read| recency(&read.entries[0])),
             Direction::Forward => unfinished.min_by_key(|read| read.entries[0].timestamp_ms),
         };
         let Some(entry) = next.and_then(|read| read.entries.pop_front()) else { break };
@@ -112,7 +122,7 @@ mod tests {
     }
 
     fn merged(reads: Vec<PartitionRecords>, direction: Direction) -> (Vec<(i32, i64)>, String) {
-        let (entries, next) = merge(reads, direction, 3);
+        let (entries, next) = merge(reads, direction, 3, 100);
         (entries.iter().map(|entry| (entry.partition, entry.offset)).collect(), next.to_string())
     }
 
@@ -126,6 +136,14 @@ mod tests {
     fn timestamps_do_not_reorder_a_partition() {
         let reads = vec![read(0, &[(0, 90), (1, 10), (2, 20)], 3), read(1, &[(5, 40)], 8)];
         assert_eq!(merged(reads, Direction::Forward), (vec![(1, 5), (0, 0), (0, 1)], "0:2,1:8".to_owned()));
+    }
+
+    #[test]
+    fn records_from_the_future_do_not_hide_the_new_ones_of_other_partitions() {
+        let future = || read(0, &[(9, 900), (8, 800), (7, 700)], 7);
+        let reads = vec![future(), read(1, &[(5, 99), (4, 98), (3, 10)], 3)];
+        assert_eq!(merged(reads, Direction::Backward), (vec![(0, 9), (1, 5), (1, 4)], "0:9,1:4".to_owned()));
+        assert_eq!(merged(vec![future()], Direction::Backward).0, [(0, 9), (0, 8), (0, 7)]);
     }
 
     #[test]

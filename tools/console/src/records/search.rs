@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use memchr::memchr;
 use memchr::memmem::Finder;
 use sakia_io::Instant;
 use sakia_protocol::batch::Record;
@@ -31,8 +32,12 @@ impl Search {
     }
 
     /// Returns whether the text is in the bytes of the key, the value or a header, or in the decoded key or value.
+    /// A JSON string also matches by the characters that its escape sequences stand for.
     pub(super) fn matches(&self, record: Record<'_>, decoder: Option<&PageDecoder>) -> bool {
-        let contains = |bytes: &[u8]| self.finder.find(bytes).is_some();
+        let contains = |bytes: &[u8]| {
+            self.finder.find(bytes).is_some()
+                || unescape_json(bytes).is_some_and(|text| self.finder.find(&text).is_some())
+        };
         let payloads = [record.value, record.key].into_iter().flatten();
         let mut decoded = payloads.clone().filter_map(|bytes| decoder?.decode(bytes)?.ok());
         payloads.clone().any(contains)
@@ -45,6 +50,23 @@ impl Search {
         let end = (self.clock)() + TIME_SLICE;
         move || (self.clock)() >= end
     }
+}
+
+/// Replaces the escape sequences in the JSON strings of `bytes`, up to the first invalid string. Returns `None` if
+/// there is no escape sequence.
+fn unescape_json(mut bytes: &[u8]) -> Option<Vec<u8>> {
+    memchr(b'\\', bytes)?;
+    let mut text = Vec::with_capacity(bytes.len());
+    while let Some(quote) = memchr(b'"', bytes) {
+        let mut strings = serde_json::Deserializer::from_slice(&bytes[quote..]).into_iter::<String>();
+        let Some(Ok(string)) = strings.next() else { break };
+        text.extend_from_slice(&bytes[..=quote]);
+        text.extend_from_slice(string.as_bytes());
+        text.push(b'"');
+        bytes = &bytes[quote + strings.byte_offset()..];
+    }
+    text.extend_from_slice(bytes);
+    Some(text)
 }
 
 /// The part of the partitions that one page has searched.
@@ -88,6 +110,15 @@ mod tests {
     use sakia_protocol::ids::BrokerId;
 
     use super::*;
+
+    #[test]
+    fn json_strings_are_unescaped_in_place() {
+        let unescaped = |json: &str| unescape_json(json.as_bytes()).map(|text| String::from_utf8(text).unwrap());
+        let json = r#"{"name": "M\u00FCller \ud83d\ude00","url":"a\/b", "say":["\"hi\" \\u0041"]}"#;
+        assert_eq!(unescaped(json).unwrap(), r#"{"name": "Müller 😀","url":"a/b", "say":[""hi" \u0041"]}"#);
+        assert_eq!(unescaped(r#"INFO "\u00fc" and "C:\x"#).unwrap(), r#"INFO "ü" and "C:\x"#);
+        assert_eq!(unescaped(r#"{"name":"Müller"}"#), None);
+    }
 
     #[test]
     fn search_continues_in_unfinished_and_unavailable_partitions() {

@@ -217,12 +217,13 @@ fn start_and_monitor(
     let round_trip = round_trip::measure(layout)?;
     // The load stops when this function returns, while the brokers are still running.
     let _load = layout.load_rate.map(|rate| BackgroundLoad::start(layout, rate, args.output.format())).transpose()?;
-    let pids: Vec<(ClusterProcess, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();
+    let pids: Vec<(ClusterProcess, u32)> =
+        processes.iter().map(|process| (process.member, process.child.id())).collect();
     // A limit on locked memory can admit the ring of this process, but not those of all nodes.
     let mut nodes = processes.iter().filter(|process| process.member.node().is_some());
     let fallback_cause = sakia_io::fallback_cause()
         .map(ToString::to_string)
-        .or_else(|| nodes.find_map(|process| process.fallback_cause(layout)));
+        .or_else(|| nodes.find_map(|process| process.fallback_cause()));
     let driver = if fallback_cause.is_some() { DriverKind::Epoll } else { sakia_io::driver_in_use() };
     let io = banner::describe_io(driver, fallback_cause.as_deref(), shards);
     let mut json = banner::to_json(layout, &pids);
@@ -302,7 +303,7 @@ fn wait_until_ready(
             return Ok(false);
         }
         for process in processes.iter_mut() {
-            ensure_running(process, layout)?;
+            process.child.check_running()?;
         }
         missing.retain(|member| !is_ready(*member));
         if Instant::now() > deadline {
@@ -313,13 +314,6 @@ fn wait_until_ready(
         }
     }
     Ok(true)
-}
-
-/// Returns an error with the end of the process's log if it has exited.
-fn ensure_running(process: &mut Process, layout: &Layout) -> Result<(), CliError> {
-    let Some(status) = process.poll_exit() else { return Ok(()) };
-    let tail = child::tail(&layout.log_file(process.member));
-    Err(CliError::failed(format!("{} {}:\n{tail}", process.member.name(), child::describe(status))))
 }
 
 /// Returns the number of live brokers that `broker` reports.
@@ -335,17 +329,20 @@ fn watch(
     events: &Receiver<StopEvent>,
     format: OutputFormat,
 ) -> Result<(), CliError> {
+    let mut running = Vec::from_iter(processes);
     while events.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        for process in processes.iter_mut() {
-            let Some(status) = process.poll_exit() else { continue };
+        for process in std::mem::take(&mut running) {
+            let Some(how) = process.child.exit() else {
+                running.push(process);
+                continue;
+            };
             let name = process.member.name();
-            let how = child::describe(status);
             let hint = match process.member.node() {
                 Some(node) => format!("; restart it with: {}", banner::restart_command(layout, node)),
                 None => "; restart `sakia dev`".to_owned(),
             };
-            let event = json!({ "event": "exited", "name": name, "pid": process.id(), "reason": how });
-            print_event(format, &event, &format!("{name} (pid {}) {how}{hint}\n", process.id()))?;
+            let event = json!({ "event": "exited", "name": name, "pid": process.child.id(), "reason": how });
+            print_event(format, &event, &format!("{name} (pid {}) {how}{hint}\n", process.child.id()))?;
         }
     }
     Ok(())
@@ -376,14 +373,14 @@ fn stop_all(processes: &mut [Process], layout: &Layout, format: OutputFormat) ->
 fn stop_selected(processes: &mut [Process], selected: impl Fn(&Process) -> bool, timeout: Duration) -> Vec<String> {
     let deadline = Instant::now() + timeout;
     let mut selected: Vec<&mut Process> = processes.iter_mut().filter(|process| selected(process)).collect();
-    selected.iter_mut().for_each(|process| process.request_shutdown());
-    while !selected.iter_mut().all(|process| process.has_exited()) && Instant::now() < deadline {
+    selected.iter_mut().for_each(|process| process.child.request_shutdown());
+    while !selected.iter_mut().all(|process| process.child.exit().is_some()) && Instant::now() < deadline {
         thread::sleep(POLL_INTERVAL);
     }
     let mut late = Vec::new();
     for process in selected {
-        if !process.has_exited() {
-            process.kill();
+        if process.child.exit().is_none() {
+            process.child.kill();
             late.push(process.member.name());
         }
     }
@@ -420,10 +417,10 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
     stop::on_signal(sender.clone(), || StopEvent::Stop).map_err(CliError::failed)?;
     stop_with_owner(layout, sender)?;
     let mut processes = vec![Process::start(member, layout, args)?];
-    let pid = processes[0].id();
+    let pid = processes[0].child.id();
     let text = format!("{name} restarted, pid {pid}; Ctrl-C here or in the first terminal stops it\n");
     print_event(args.output.format(), &json!({ "event": "restarted", "name": name, "pid": pid }), &text)?;
-    let result = watch_one(&mut processes[0], layout, &events);
+    let result = watch_one(&mut processes[0], &events);
     if matches!(result, Ok(StopEvent::OwnerStopped)) && member == ClusterProcess::Controller {
         // The brokers need the controller to transfer their leaderships.
         wait_for_ports(layout, &ClusterProcess::BROKERS, Instant::now() + BROKER_SHUTDOWN_TIMEOUT);
@@ -455,13 +452,13 @@ fn stop_with_owner(layout: &Layout, sender: mpsc::Sender<StopEvent>) -> Result<(
 }
 
 /// Waits for a stop event. Fails if the process exits first.
-fn watch_one(process: &mut Process, layout: &Layout, events: &Receiver<StopEvent>) -> Result<StopEvent, CliError> {
+fn watch_one(process: &mut Process, events: &Receiver<StopEvent>) -> Result<StopEvent, CliError> {
     loop {
         match events.recv_timeout(POLL_INTERVAL) {
             Ok(event) => return Ok(event),
             Err(RecvTimeoutError::Disconnected) => return Ok(StopEvent::Stop),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        ensure_running(process, layout)?;
+        process.child.check_running()?;
     }
 }

@@ -100,7 +100,9 @@ fn every_command_has_json() {
 fn every_command_that_connects_has_the_connection_arguments() {
     for (path, command) in leaves() {
         let is_offline = OFFLINE.iter().any(|offline| format!("{path} ").starts_with(&format!("{offline} ")));
-        let connects = has_option(&command, "bootstrap-server", Some('b')) && has_option(&command, "profile", None);
+        // `bench compare` takes the addresses, the profile or the file of each of its clusters as an argument.
+        let connects = command.get_positionals().any(|argument| argument.get_id() == "clusters")
+            || has_option(&command, "bootstrap-server", Some('b')) && has_option(&command, "profile", None);
         assert!(connects || is_offline, "`sakia {path}` must flatten ConnectionArgs");
     }
 }

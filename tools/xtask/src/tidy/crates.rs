@@ -45,7 +45,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-bucket", &["sakia-store"]),
     ("sakia-cli", &["sakia-bench", "sakia-mirror", "sakia-schemas", "sakia-wal"]),
     ("sakia", &["sakia-broker", "sakia-bucket", "sakia-cli", "sakia-console"]),
-    ("sakia-perf", &["sakia-bench", "sakia-bucket", "sakia-codegen"]),
+    ("sakia-perf", &["sakia-bench"]),
     ("xtask", &[]),
 ];
 

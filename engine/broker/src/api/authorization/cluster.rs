@@ -10,6 +10,7 @@ use sakia_protocol::messages::alter_replica_log_dirs::{
 use sakia_protocol::messages::describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
 use sakia_protocol::messages::describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
 use sakia_protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
+use sakia_protocol::messages::describe_controllers::{DescribeControllersRequest, DescribeControllersResponse};
 use sakia_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
 use sakia_protocol::messages::describe_placement::{DescribePlacementRequest, DescribePlacementResponse};
@@ -51,6 +52,18 @@ cluster_rules! {
     MirrorHeartbeatRequest, MirrorHeartbeatResponse: Alter;
     // The sender acts as any client that it names. Each request inside is authorized again, for that client.
     RelayRequest, RelayResponse: ClusterAction;
+}
+
+impl Rule for DescribeControllersRequest {
+    type Denied = ();
+
+    /// The response has both metrics and configs.
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeControllersResponse> {
+        [Describe, DescribeConfigs]
+            .into_iter()
+            .try_for_each(|operation| access.require(operation, Cluster, CLUSTER_NAME))
+            .map_err(|error_code| DescribeControllersResponse { error_code, ..Default::default() })
+    }
 }
 
 impl Rule for DescribeClusterRequest {

@@ -5,6 +5,7 @@
 //! | Module | Result |
 //! | --- | --- |
 //! | `traffic` | Counters of the bytes by zone, and of those that cross zones by client and topic |
+//! | `writes` | Counters of what each producer writes to each topic, by which the bill divides the cost of a topic |
 //! | `rates` | The counts of each connection in a period, and the throughput gauges of the busiest clients |
 //! | `producers` | Gauges from the same counts, which show whether its settings limit a producer |
 //! | `limited_producer` | The decision to replicate a producer's partitions directly |
@@ -13,6 +14,7 @@ mod limited_producer;
 mod producers;
 mod rates;
 mod traffic;
+mod writes;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,6 +22,7 @@ use std::time::Duration;
 
 use sakia_io::{Instant, poll_started_at};
 use sakia_network::connection::{Request, Response};
+use sakia_protocol::ids::TopicId;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::ZoneRelation;
@@ -28,6 +31,7 @@ use sakia_replica::partition::messages::ReplicationPath;
 use sakia_replica::replica_manager::ReplicaManager;
 use usize_cast::FromUsize;
 
+use super::ConnectionState;
 use super::metrics::ApiMetrics;
 pub(super) use limited_producer::LimitDetector;
 pub(super) use limited_producer::RequestShape;
@@ -36,6 +40,7 @@ pub(super) use rates::ClientRateFamilies;
 use rates::{ClientRates, ConnectionCounts, Counts};
 use traffic::ClientTraffic;
 pub(super) use traffic::TrafficFamilies;
+pub(super) use writes::{WriteFamilies, WrittenBytes};
 
 /// The measurements of one connection.
 #[derive(Default)]
@@ -126,6 +131,11 @@ impl ClientMeter {
         (produce, shape)
     }
 
+    /// Attributes the batches of one topic to the producer that has sent `request`.
+    pub(super) fn attribute_write(&self, request: &Request, topic: TopicId, bytes: WrittenBytes) {
+        self.traffic.record_write(request, topic, bytes);
+    }
+
     /// Counts the response to a produce request. `path` is the slowest one that the response has waited for.
     pub(super) fn complete_produce(
         &self,
@@ -141,9 +151,10 @@ impl ClientMeter {
     }
 
     /// Counts a consumer's fetch request, which must still have its frame.
-    pub(super) fn begin_fetch(&self, connection: &ConnectionMeter, zone: ZoneRelation, request: &Request) {
+    pub(super) fn begin_fetch(&self, connection: &ConnectionState, zone: ZoneRelation, request: &Request) {
         self.traffic.fetch.record_request(zone, request);
-        self.rates.track(&connection.counts, request);
+        connection.meter.counts.watch(&connection.throttle);
+        self.rates.track(&connection.meter.counts, request);
     }
 
     /// Attributes the batches of a fetch response to their topics, before the response is encoded.

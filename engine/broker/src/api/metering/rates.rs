@@ -4,7 +4,7 @@
 //! gauges for the busiest clients, and adds up the others as `__other__`. The gauges of `producers` come from the same
 //! counts.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,6 +17,7 @@ use sakia_replica::metrics::to_gauge_value;
 
 use super::micros;
 use super::producers::{ProducerFamilies, ProducerMetrics, ProducerTotals};
+use crate::quota::ConnectionThrottle;
 
 /// The period that the gauges describe.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
@@ -37,20 +38,25 @@ const fn per_client(name: &'static str) -> Description {
 declare_metrics! {
     /// The gauges of one client on one shard.
     pub(in crate::api) struct ClientRateGauges in ClientRateFamilies {
-        /// Bytes of produce requests per second in the last 10 seconds, for the 50 busiest clients of each shard. The
-        /// others are added up as `__other__`.
+        /// Bytes of produce requests per second in the last 10 seconds, for 50 clients of each shard: the throttled
+        /// consumers, and then the busiest. The others are added up as `__other__`.
         bytes_in: Gauge = per_client("sakia_client_produced_bytes_per_second"),
         /// Bytes of fetch responses per second, for the same clients.
         bytes_out: Gauge = per_client("sakia_client_consumed_bytes_per_second"),
         /// Records of produce requests per second, for the same clients.
         records_in: Gauge = per_client("sakia_client_produced_records_per_second").unit(Unit::Thousandth),
+        /// The share of the time for which a quota has muted a consumer's connection, for the same clients. It is that
+        /// of the connection that was muted longest.
+        throttled: Gauge = per_client("sakia_client_throttled_ratio").unit(Unit::Thousandth),
     }
 }
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Counts {
-    /// The size of fetch responses. All other fields concern produce requests.
+    /// The size of fetch responses.
     pub(super) bytes_out: u64,
+    /// The longest time for which one of a consumer's connections was muted. All later fields concern produce requests.
+    pub(super) muted_micros_max: u64,
     pub(super) bytes_in: u64,
     pub(super) batches: u64,
     pub(super) records_in: u64,
@@ -66,6 +72,7 @@ impl Counts {
     pub(super) fn merge(self, other: Self) -> Self {
         Self {
             bytes_out: self.bytes_out + other.bytes_out,
+            muted_micros_max: self.muted_micros_max.max(other.muted_micros_max),
             bytes_in: self.bytes_in + other.bytes_in,
             batches: self.batches + other.batches,
             records_in: self.records_in + other.records_in,
@@ -79,6 +86,10 @@ impl Counts {
     fn bytes(self) -> u64 {
         self.bytes_in + self.bytes_out
     }
+
+    fn is_idle(self) -> bool {
+        self.bytes() == 0 && self.muted_micros_max == 0
+    }
 }
 
 /// The traffic of one connection in the current period.
@@ -86,11 +97,23 @@ impl Counts {
 pub(super) struct ConnectionCounts {
     counts: Cell<Counts>,
     is_tracked: Cell<bool>,
+    /// Set once the connection has fetched.
+    throttle: OnceCell<Rc<ConnectionThrottle>>,
 }
 
 impl ConnectionCounts {
     pub(super) fn add(&self, added: Counts) {
         self.counts.update(|counts| counts.merge(added));
+    }
+
+    /// Makes the counts include the time for which `throttle` mutes the connection.
+    pub(super) fn watch(&self, throttle: &Rc<ConnectionThrottle>) {
+        self.throttle.get_or_init(|| throttle.clone());
+    }
+
+    fn take(&self) -> Counts {
+        let muted = self.throttle.get().map_or(Duration::ZERO, |throttle| throttle.take_muted_time());
+        Counts { muted_micros_max: micros(muted), ..self.counts.take() }
     }
 }
 
@@ -136,7 +159,7 @@ impl ClientRates {
             connection.is_tracked.set(true);
             tracked.push((client(), connection.clone()));
         } else {
-            connection.counts.take();
+            connection.take();
         }
     }
 
@@ -150,7 +173,7 @@ impl ClientRates {
         let (clients, producers) = self.take_counts(micros(elapsed)).await;
         self.producers.publish(&self.shard, producers, micros(elapsed));
         let mut clients = Vec::from_iter(clients);
-        clients.sort_unstable_by_key(|(_, counts)| Reverse(counts.bytes()));
+        clients.sort_unstable_by_key(|(_, counts)| Reverse((counts.muted_micros_max > 0, counts.bytes())));
         let others = clients.drain(CLIENTS_MAX.min(clients.len())..).map(|(_, counts)| counts).reduce(Counts::merge);
         clients.extend(others.map(|counts| ([OTHER; 3].map(str::to_owned), counts)));
         let per_second = |count: u64| to_gauge_value(u128::from(count) * 1_000 / elapsed.as_millis());
@@ -159,6 +182,7 @@ impl ClientRates {
             gauges.bytes_in.set(per_second(counts.bytes_in));
             gauges.bytes_out.set(per_second(counts.bytes_out));
             gauges.records_in.set(per_second(counts.records_in.saturating_mul(1_000)));
+            gauges.throttled.set(to_gauge_value(u128::from(counts.muted_micros_max) / elapsed.as_millis()).min(1_000));
         }
         let previous = self.published.replace(clients.into_iter().map(|(client, _)| client).collect());
         for [principal, client_id, host] in previous.iter().filter(|client| !self.published.borrow().contains(client)) {
@@ -176,15 +200,15 @@ impl ClientRates {
             maybe_yield().await;
             let mut tracked = self.tracked.borrow_mut();
             let (client @ [_, client_id, _], connection) = &tracked[position];
-            let counts = connection.counts.take();
-            if counts.bytes() > 0 {
+            let counts = connection.take();
+            if !counts.is_idle() {
                 let total = clients.entry(client.clone()).or_default();
                 *total = total.merge(counts);
             }
             if counts.requests > 0 {
                 producers.entry(client_id.clone()).or_default().add_connection(counts, elapsed_micros);
             }
-            if counts.bytes() == 0 || Rc::strong_count(connection) == 1 {
+            if counts.is_idle() || Rc::strong_count(connection) == 1 {
                 connection.is_tracked.set(false);
                 tracked.swap_remove(position);
             }

@@ -23,13 +23,15 @@ use sakia_protocol::ids::{MetadataIndex, TopicId};
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::{CostCategory, ZoneRelation};
-use sakia_replica::metrics::client_series::{ClientFamilies, ClientSeriesTable, labels, per_client};
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
+use sakia_replica::metrics::client_series::{ClientFamilies, ClientKey, ClientSeriesTable, labels, per_client};
 use sakia_replica::metrics::cost::cross_zone_bytes;
 use sakia_replica::metrics::to_gauge_value;
 use sakia_replica::pacing::pace;
 use sakia_replica::replica_manager::ReplicaManager;
 use usize_cast::FromUsize;
 
+use super::writes::{self, WriteFamilies, WrittenBytes};
 use crate::api::find_topic;
 use crate::api::metrics::ApiMetrics;
 
@@ -142,6 +144,7 @@ struct PendingCounts {
     fetched: u64,
     direct: u64,
     recommended_batch_bytes: u64,
+    written: WrittenBytes,
 }
 
 impl PendingCounts {
@@ -149,6 +152,10 @@ impl PendingCounts {
         let label = |name: Option<&str>| label_value(name.map(str::as_bytes)).into();
         let principal = label(Some(request.principal.as_str()));
         Self { principal, client_id: label(request.client_id.as_deref()), ..Self::default() }
+    }
+
+    fn key(&self, topic: String) -> ClientKey {
+        [self.principal.clone(), self.client_id.clone(), topic.into()]
     }
 
     /// Returns the causes that have any bytes.
@@ -171,11 +178,11 @@ impl PendingCounts {
     ) -> bool {
         let families = table.families();
         let add_to_other = || self.causes().for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
-        let Some(topic) = topic else {
+        let Some(topic) = topic.filter(|_| self.causes().next().is_some()) else {
             add_to_other();
             return true;
         };
-        let key = [self.principal.clone(), self.client_id.clone(), topic.into()];
+        let key = self.key(topic);
         let labels @ [principal, client_id, topic] = labels(&key);
         let is_admitted = table.update_if_admitted(&key, max_keys, |series| {
             for (cause, bytes) in self.causes() {
@@ -200,14 +207,19 @@ impl PendingCounts {
     }
 }
 
+type Pending = RefCell<BTreeMap<(u64, TopicId), PendingCounts>>;
+
 /// Counts the traffic of one shard's clients.
 pub(super) struct ClientTraffic {
     pub(super) produce: FrameCounters,
     pub(super) fetch: FrameCounters,
     replicas: Rc<ReplicaManager>,
     table: Arc<ClientSeriesTable<TrafficFamilies>>,
+    writes: Arc<ClientSeriesTable<WriteFamilies>>,
     /// The counts since the last publication, by connection ID and topic.
-    pending: RefCell<BTreeMap<(u64, TopicId), PendingCounts>>,
+    pending: Pending,
+    /// The writes have their own map, so that they do not displace the other counts.
+    pending_writes: Pending,
     /// The causes for which this shard keeps `__other__` active because a limit was reached, and until when.
     active_overflows: RefCell<BTreeMap<&'static str, (GaugeGuard, Instant)>>,
     /// The metadata in which the shard has last looked for deleted topics.
@@ -221,7 +233,9 @@ impl ClientTraffic {
             fetch: FrameCounters::new(metrics, CostCategory::Fetch),
             replicas,
             table: metrics.client_traffic.clone(),
+            writes: metrics.client_writes.clone(),
             pending: RefCell::default(),
+            pending_writes: RefCell::default(),
             active_overflows: RefCell::default(),
             checked_index: Cell::new(None),
         }
@@ -275,12 +289,23 @@ impl ClientTraffic {
         let Ok(topic) = self.replicas.with_image(|image| find_topic(image, topic).map(|topic| topic.id)) else {
             return;
         };
-        let mut pending = self.pending.borrow_mut();
+        Self::update(&self.pending, request, topic, |counts| *select(counts) += u64::from_usize(bytes));
+    }
+
+    pub(super) fn record_write(&self, request: &Request, topic: TopicId, bytes: WrittenBytes) {
+        Self::update(&self.pending_writes, request, topic, |counts| {
+            counts.written.all += bytes.all;
+            counts.written.relayed += bytes.relayed;
+        });
+    }
+
+    fn update(pending: &Pending, request: &Request, topic: TopicId, update: impl FnOnce(&mut PendingCounts)) {
+        let mut pending = pending.borrow_mut();
         let mut key = (request.connection_id, topic);
         if pending.len() >= PENDING_MAX && !pending.contains_key(&key) {
             key = OVERFLOW;
         }
-        *select(pending.entry(key).or_insert_with(|| PendingCounts::new(request))) += u64::from_usize(bytes);
+        update(pending.entry(key).or_insert_with(|| PendingCounts::new(request)));
     }
 
     /// Adds the collected counts to the series of their clients. Evicts the series of deleted topics, and the idle
@@ -289,8 +314,16 @@ impl ClientTraffic {
         let metadata = self.replicas.metadata();
         let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
         let mut is_table_full = false;
-        for (count, (key, counts)) in (1..).zip(self.pending.take()) {
-            let is_admitted = counts.publish(metadata.topic_name(&key.1), &self.table, max_keys, now());
+        let mut are_writes_full = false;
+        for (count, (key, counts)) in (1..).zip(self.pending.take().into_iter().chain(self.pending_writes.take())) {
+            let topic = metadata.topic_name(&key.1);
+            // Only brokers write to that topic, and each of them would take a series from the clients.
+            if counts.written.all > 0 && topic.as_deref() == Some(TIER_METADATA_TOPIC) {
+                continue;
+            }
+            let writer = topic.clone().map(|topic| counts.key(topic));
+            are_writes_full |= !counts.written.publish(writer.as_ref(), &self.writes, max_keys, now());
+            let is_admitted = counts.publish(topic, &self.table, max_keys, now());
             is_table_full |= !is_admitted;
             if !is_admitted || key == OVERFLOW {
                 for (cause, _) in counts.causes() {
@@ -308,8 +341,13 @@ impl ClientTraffic {
         if is_table_full {
             self.table.remove_if(|_, series| series.values().all(|cause| cause.active_until <= time));
         }
+        if are_writes_full {
+            writes::evict_idle(&self.writes, time);
+        }
         if self.checked_index.replace(metadata.index()) != metadata.index() {
-            metadata.with_image(|image| self.table.remove_topics(|name| image.topic_named(name).is_none()));
+            let is_deleted = |name: &str| metadata.with_image(|image| image.topic_named(name).is_none());
+            self.table.remove_topics(is_deleted);
+            self.writes.remove_topics(is_deleted);
         }
     }
 }

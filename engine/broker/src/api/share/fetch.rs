@@ -47,7 +47,7 @@ pub(in crate::api) fn start(
 ) -> LocalFuture<Response> {
     Box::pin(async move {
         let mut zone = context.zones.resolve(&state.zone, &request, "").relation;
-        context.meter.begin_fetch(&state.meter, zone, &request);
+        context.meter.begin_fetch(&state, zone, &request);
         let response = match admit::<ShareFetchRequest>(&context, &mut request).await {
             Ok((mut body, _)) => {
                 if let Some(relay) = BrokerId::from_wire(body.relay_id) {

@@ -99,7 +99,8 @@ impl Authorization {
             api = request.api_key.name(),
             requests,
             "rejected a request that only brokers and controllers send, because {reason}. If the sender is a node of \
-             this cluster, add its principal to super.users on every node"
+             this cluster and a broker, run `sakia acl create --principal PRINCIPAL --cluster --operation \
+             cluster-action,alter`. A controller must be in super.users on every node"
         );
     }
 }

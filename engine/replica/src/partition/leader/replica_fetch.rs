@@ -7,6 +7,7 @@ use std::time::Duration;
 use sakia_log::{Log, LogRead};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
+use sakia_remote::cost::ZoneRelation;
 use sakia_remote::wal::direct_replication::DirectReplicationReason;
 use sakia_remote::wal::fetch_tags::FetchPreference;
 use sakia_replication::fetch_plan::{
@@ -221,7 +222,10 @@ impl Leader {
         bytes: u64,
     ) {
         let end = offsets.end;
-        self.wal.on_references_sent(params.broker, offsets, bytes);
+        // What a new replica copies does not recur, so it is no part of the monthly saving.
+        if !self.wal.fills.contains(params.broker) {
+            self.wal.on_references_sent(params.broker, offsets, bytes);
+        }
         self.on_sent(params, end, DeliveryMode::Reference);
     }
 
@@ -234,8 +238,13 @@ impl Leader {
         records: &LogRead,
         reason: FallbackReason,
     ) {
-        if self.wal.fills.contains(params.broker) {
-            replica.metrics.reassignment.bytes_out.add(u64::from_usize(records.len()));
+        let bytes = u64::from_usize(records.len());
+        let is_new = self.wal.fills.contains(params.broker);
+        if is_new {
+            replica.metrics.reassignment.bytes_out.add(bytes);
+        }
+        if params.zone == ZoneRelation::Other {
+            replica.metrics.wal.record_cross_zone(&replica.context.wal_totals, bytes, is_new);
         }
         self.wal.on_records_sent(replica, params.broker, from, reason);
         // Uploads are not to blame for the records that a replica has missed, or that compaction has changed.

@@ -13,7 +13,7 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
 use ring::{digest, hmac, pbkdf2};
 use sakia_metadata::scram::{ScramCredential, ScramMechanism};
 
-use super::{Nonce, is_extension_name};
+use super::{Nonce, escape_name, is_extension_name, unescape_name};
 use crate::Secret;
 pub use initial_user::{InitialScramUser, InitialUserError};
 
@@ -25,6 +25,13 @@ pub const MAX_ITERATIONS: u32 = 16384;
 
 /// The number of salts for which a client remembers the hash of its password.
 const CACHED_SALTS_MAX: usize = 16;
+
+/// Returns whether a user's name fits into the first message of an exchange, beside the nonce and the header.
+pub fn is_usable_name(name: &str) -> bool {
+    const OTHER_PARTS_BYTES: usize = 128;
+    let escaped = escape_name(name);
+    unescape_name(&escaped).is_some() && escaped.len() + OTHER_PARTS_BYTES <= server::CLIENT_FIRST_BYTES_MAX
+}
 
 /// Computes `SaltedPassword`, which is what an AlterUserScramCredentials request carries.
 ///

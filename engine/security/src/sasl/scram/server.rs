@@ -10,7 +10,7 @@ use crate::sasl::{split_gs2_header, unescape_name};
 
 /// The maximum size of the client's first message. The server keeps several copies of its parts until the client's
 /// second message, so this limit bounds what an unauthenticated peer can hold.
-const CLIENT_FIRST_BYTES_MAX: usize = 2048;
+pub(super) const CLIENT_FIRST_BYTES_MAX: usize = 2048;
 
 /// A server that has sent its challenge and awaits the client's proof.
 #[derive(Clone)]

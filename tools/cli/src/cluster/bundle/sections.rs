@@ -6,6 +6,7 @@ use sakia_client::metrics::{BrokerMetrics, ClusterMetrics, MissingBroker, Missin
 use sakia_client::{BrokerAddress, Client, ClientError, check};
 use sakia_config::{ConfigSource, ResourceType};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use sakia_protocol::messages::describe_controllers::{DescribeControllersRequest, DescribedController};
 use sakia_protocol::messages::list_groups::ListedGroup;
 use serde_json::{Value, json};
 
@@ -31,15 +32,16 @@ struct BrokerSections {
 pub(super) fn add_all(archive: &mut Archive, survey: &Survey) {
     archive.progress.set_message("querying the nodes");
     let names: Vec<&str> = survey.topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
-    let (report, quorum, reassignments, topic_configs, brokers) = thread::scope(|scope| {
+    let (report, quorum, reassignments, topic_configs, controllers, brokers) = thread::scope(|scope| {
         let report = scope.spawn(|| health::check(survey));
         let quorum =
             scope.spawn(|| survey.on_responding_broker(Quorum::describe).map(|quorum| quorum.to_json_and_rows().0));
         let reassignments = scope.spawn(|| survey.on_responding_broker(read_reassignments));
         let topic_configs =
             scope.spawn(|| survey.on_responding_broker(|client| client.configs_of_topics(&names, None)));
+        let controllers = scope.spawn(|| survey.on_responding_broker(read_controllers));
         let brokers = survey.on_each_broker(|id, client| Ok(read_broker(id, client)));
-        (join(report), join(quorum), join(reassignments), join(topic_configs), brokers)
+        (join(report), join(quorum), join(reassignments), join(topic_configs), join(controllers), brokers)
     });
     archive.add_text("health.txt", Ok(report.to_text()));
     archive.add_json("health.json", Ok(json!(report)));
@@ -48,6 +50,10 @@ pub(super) fn add_all(archive: &mut Archive, survey: &Survey) {
     archive.add_json("reassignments.json", reassignments.map_err(CliError::from));
     archive.add_configs("topic-configs.json", topic_configs.map(Vec::from_iter).map_err(CliError::from));
     archive.add_json("cost.json", cost(survey, &brokers));
+    match controllers {
+        Ok(controllers) => controllers.into_iter().for_each(|controller| add_controller(archive, &controller)),
+        Err(error) => archive.add_failure("controllers", &error.into()),
+    }
     for broker in survey.brokers.iter().filter(|broker| broker.is_fenced) {
         archive.add_failure(&format!("brokers/{}", broker.broker_id), &CliError::failed(crate::cluster::FENCED));
     }
@@ -64,6 +70,24 @@ pub(super) fn add_all(archive: &mut Archive, survey: &Survey) {
             Err(error) => archive.add_failure(&format!("brokers/{id}"), &error.into()),
         }
     }
+}
+
+/// Asks through a broker, because the controller listener usually admits only the nodes.
+fn read_controllers(client: &mut Client) -> Result<Vec<DescribedController>, ClientError> {
+    let response = client.call_with_version(&DescribeControllersRequest {}, 0)?;
+    check(response.error_code, "controllers", None)?;
+    Ok(response.controllers)
+}
+
+fn add_controller(archive: &mut Archive, controller: &DescribedController) {
+    let dir = format!("controllers/{}", controller.node_id);
+    if let Some(message) = &controller.error_message {
+        return archive.add_failure(&dir, &CliError::failed(message));
+    }
+    let configs =
+        controller.configs.iter().map(|it| (&it.name, it.value.as_deref(), it.config_source, it.is_sensitive));
+    archive.add_configs(&format!("{dir}/configs.json"), Ok(group_by_source(configs)));
+    archive.add_text(&format!("{dir}/metrics.txt"), Ok(String::from_utf8_lossy(&controller.page).into_owned()));
 }
 
 fn read_broker(id: i32, client: &mut Client) -> BrokerSections {
@@ -120,6 +144,15 @@ fn read_configs(client: &mut Client, id: i32) -> Result<Vec<(String, Properties)
     let mut response = client.call(&DescribeConfigsRequest { resources, ..Default::default() })?;
     let result = response.results.pop().unwrap_or_default();
     check(result.error_code, "configs", result.error_message.as_deref())?;
+    Ok(group_by_source(
+        result.configs.iter().map(|it| (&it.name, it.value.as_deref(), it.config_source, it.is_sensitive)),
+    ))
+}
+
+/// Takes the name, the value and the source of each config, and whether it is sensitive.
+fn group_by_source<'a>(
+    configs: impl Iterator<Item = (&'a String, Option<&'a str>, i8, bool)> + Clone,
+) -> Vec<(String, Properties)> {
     let sources = [
         ("broker", ConfigSource::DynamicBroker),
         ("cluster", ConfigSource::DynamicDefault),
@@ -128,14 +161,14 @@ fn read_configs(client: &mut Client, id: i32) -> Result<Vec<(String, Properties)
     ];
     let group = |(name, source): (&str, ConfigSource)| {
         let is_set = source != ConfigSource::Default;
-        let configs = result.configs.iter().filter(|it| it.config_source == source.to_wire());
-        let values = configs.filter_map(|it| {
-            let value = it.value.as_deref().or((it.is_sensitive && is_set).then_some("[redacted]"))?;
-            Some((it.name.clone(), value.to_owned()))
+        let of_source = configs.clone().filter(|(_, _, other, _)| *other == source.to_wire());
+        let values = of_source.filter_map(|(key, value, _, is_sensitive)| {
+            let value = value.or((is_sensitive && is_set).then_some("[redacted]"))?;
+            Some((key.clone(), value.to_owned()))
         });
         (name.to_owned(), values.collect())
     };
-    Ok(sources.map(group).into())
+    sources.map(group).into()
 }
 
 fn read_log_dirs(client: &mut Client) -> Result<Value, ClientError> {
