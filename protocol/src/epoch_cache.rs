@@ -13,7 +13,8 @@
 use crate::ids::{LeaderEpoch, Offset};
 
 /// The maximum number of leader epoch cache entries. The oldest is evicted at the limit. A follower that requests an
-/// evicted epoch gets the start offset of the oldest cached one, and truncates more than necessary.
+/// evicted epoch gets the start offset of the oldest cached one, and truncates more than necessary. Only epochs with
+/// retained records count.
 pub const EPOCH_ENTRIES_MAX: usize = 4096;
 
 /// The name of the checkpoint file in the partition directory.

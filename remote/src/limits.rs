@@ -38,7 +38,7 @@ pub const OBJECT_LENGTH_MAX: u64 = 1024 * 1024 * 1024;
 pub const RESPONSE_OBJECTS_MAX: usize = 1024;
 
 /// The maximum number of partitions in a replica fetch session, which equals the limit for one request. A higher
-/// partition index is rejected as malformed.
+/// partition index is rejected as malformed. A session has only the partitions that one shard follows from one leader.
 pub const SESSION_PARTITIONS_MAX: u32 = 1 << 18;
 
 /// The maximum number of buckets per cluster, allowing one per zone plus retired ones. A longer list is rejected at
@@ -78,7 +78,7 @@ pub const STORE_IN_FLIGHT_MAX: usize = 512;
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The longest that a request waits for the TCP and TLS handshakes with a store, and how long they then continue
-/// without it. It does not include the DNS lookup.
+/// without it. It does not include the DNS lookup. A retry gets the connection if they complete.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an idle connection is kept open. Stores close idle connections after 5 to 20 s. The client notices that,

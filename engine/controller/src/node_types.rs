@@ -62,7 +62,8 @@ pub struct ControllerConfig {
     pub heartbeat_interval: Duration,
     /// The time without a heartbeat after which a broker is fenced (`broker.session.timeout.ms`).
     pub session_timeout: Duration,
-    /// How long `propose` waits before it reports an unknown outcome.
+    /// How long `propose` waits before it reports an unknown outcome. A quorum that is slower has failed, and the
+    /// caller retries.
     pub propose_timeout: Duration,
     /// The disk space that is preallocated for each log segment.
     pub segment_bytes: usize,

@@ -82,6 +82,7 @@ pub const PRODUCERS_ON_SHARD_MAX: usize = 4096;
 pub const PRODUCERS_PER_LOG_MAX: usize = 8_000_000;
 
 /// The maximum number of open transactions per partition. At the limit, the leader rejects the first batch of another.
+/// Each needs a producer of its own with uncommitted records in that partition.
 pub const OPEN_TRANSACTIONS_MAX: usize = 32_768;
 
 /// The number of ended transactions that a log tracks until the high watermark passes their markers. At the limit, the
@@ -124,7 +125,8 @@ pub const CURSORS_MAX: usize = 32;
 pub const BATCH_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 /// The largest batch that a producer may append, regardless of `max.message.bytes`. The batch must fit in a response to
-/// a follower, together with the entries of the other partitions.
+/// a follower, together with the entries of the other partitions. The limit exceeds the default of
+/// `socket.request.max.bytes`.
 pub const PRODUCED_BATCH_BYTES_MAX: usize = 120 * 1024 * 1024;
 
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN.is_multiple_of(4096) && TAIL_CHUNK_BYTES_MAX.is_multiple_of(4096));

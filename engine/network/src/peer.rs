@@ -38,7 +38,7 @@ use usize_cast::FromUsize;
 use connection::PeerConnection;
 pub use connector::PeerConnector;
 
-/// The maximum size of a response from another broker.
+/// The maximum size of a response from another broker. Followers request less than this.
 pub const PEER_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// The maximum number of in-flight requests per client. Further requests wait, subject to their timeouts.
@@ -47,6 +47,7 @@ pub const IN_FLIGHT_MAX: usize = 64;
 /// The maximum number of requests that are queued for sending. Further callers wait, subject to their timeouts.
 const QUEUED_REQUESTS_MAX: usize = 64;
 
+/// The timeout of the TCP handshake. It takes one round trip, and a failed attempt is retried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backoff after the first failed connection attempt. It doubles with each further failure.

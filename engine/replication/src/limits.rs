@@ -12,7 +12,8 @@ pub const PENDING_ISR_MAX: usize = 4;
 pub const ISR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The high watermark waits for a follower outside the ISR only if that was caught up at most this long ago. With
-/// `replica.lag.time.max.ms` instead, a throttled replica that is half a minute behind would stall acks=all writes.
+/// `replica.lag.time.max.ms` instead, a throttled replica that is half a minute behind would stall acks=all writes. The
+/// limit is ten round trips between continents.
 pub const ISR_CANDIDATE_LAG_MAX: Duration = Duration::from_secs(3);
 
 /// A leadership transfer stops appends only when every in-sync replica was caught up at most this long ago. Followers
@@ -24,7 +25,7 @@ pub const TRANSFER_LAG_MAX: RangeInclusive<Duration> = Duration::from_millis(300
 pub const TRANSFER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long appends may be stopped before a successor is proposed. After that, the transfer is aborted and appends
-/// resume.
+/// resume. The controller may request it again.
 pub const TRANSFER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The exact tier of the WAL index gets one part in this many of its memory (R8).
@@ -49,7 +50,8 @@ pub const READ_AHEAD_BYTES_MIN: usize = 24 << 20;
 /// The maximum number of object references in a fetch response. The rest wait for the next fetch.
 pub const REFERENCES_PER_RESPONSE_MAX: usize = 1024;
 
-/// The most slices of one partition that a follower may have in flight, however much memory it has.
+/// The most slices of one partition that a follower may have in flight, however much memory it has. It fetches the rest
+/// later, and replicates directly if it keeps falling behind.
 const IN_FLIGHT_SLICES_MAX: usize = 512;
 
 /// How much of one partition a follower may have received as references but not yet written. Further references wait

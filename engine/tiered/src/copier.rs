@@ -31,7 +31,8 @@ use crate::leader_task::LeaderTask;
 use crate::partitions::TieredPartition;
 use crate::{TieredStorage, with_retry};
 
-/// The maximum number of remote segments of one partition. At the limit, copying stops and a warning is logged.
+/// The maximum number of remote segments of one partition. At the limit, copying stops and a warning is logged. That is
+/// 1 PiB at the default segment size, or 120 years of hourly segments.
 const MAX_SEGMENTS_PER_PARTITION: usize = 1 << 20;
 
 /// The longest time that a copy waits for the quota before it checks again whether this broker still leads.

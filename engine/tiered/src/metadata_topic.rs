@@ -49,10 +49,11 @@ const FETCH_MAX_BYTES: i32 = 1 << 20;
 /// The `max_wait_ms` of a fetch. A newly assigned partition waits up to this long before its metadata is requested.
 const FETCH_MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// How long the consumer waits for a response, in addition to [`FETCH_MAX_WAIT`].
+/// How long the consumer waits for a response, in addition to [`FETCH_MAX_WAIT`]. The connection is between brokers,
+/// and a failed fetch is repeated.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for producing an event and consuming it again.
+/// The time limit for producing an event and consuming it again. A failed attempt is repeated.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The delay before a failed request is retried.

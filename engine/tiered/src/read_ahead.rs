@@ -30,7 +30,7 @@ const WINDOW_BYTES_MAX: usize = 32 << 20;
 const STEPS_MAX: usize = 16;
 
 /// A shard keeps at most one cursor for this many bytes of its read cache. A consumer whose cursor was evicted loses
-/// its read-ahead.
+/// its read-ahead. The cache holds fewer blocks than this allows cursors.
 const CACHE_BYTES_PER_CURSOR: usize = 4 << 10;
 
 /// For how long after a long pause a consumer is expected to pause again.

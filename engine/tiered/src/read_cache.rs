@@ -43,7 +43,8 @@ use crate::segment_catalog::RemoteSegment;
 use crate::task_metrics::TaskMetrics;
 use crate::with_retry;
 
-/// How long an entry stays pinned without being used.
+/// How long an entry stays pinned without being used. A consumer that pauses for longer loses only its read-ahead and
+/// the rest of one fetch, and only if others need the space.
 pub(crate) const PIN_TIME: Duration = Duration::from_secs(30);
 
 /// A quarter of the cache is reserved for the downloads without which a fetch would be empty.
@@ -53,7 +54,7 @@ const RESERVE_DIVISOR: usize = 4;
 const GETS_PER_CACHE_MIN: usize = 8;
 
 /// The maximum number of downloads that wait for cache space or quota on one shard. A fetch that finds the queue full
-/// requests its object again after it times out.
+/// requests its object again after it times out. Each fetch queues at most one download per shard.
 const MAX_QUEUED_DOWNLOADS: usize = 1024;
 
 /// How long a missing object or a failed download is remembered before the download is tried again.

@@ -43,7 +43,8 @@ use crate::{RemoteSegment, TieredStorageResources, deleted_topics, disabling, ex
 /// The minimum capacity of one shard's read cache.
 const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 1 << 20;
 
-/// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers.
+/// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers. Further
+/// lookups wait.
 const MAX_CONCURRENT_LOOKUPS: usize = 4;
 
 /// How often a leader checks whether a replica that is short of disk space is waiting for a copy.

@@ -27,7 +27,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum time between attempts after a failure. The backoff starts at [`REFRESH_DELAY_MIN`].
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// The time limit of one load, which may run a program or contact several services.
+/// The time limit of one load, which may run a program or contact several services. Loads run in the background,
+/// minutes before the previous credentials expire.
 pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The minimum interval between reloads after rejections, which protects the source from a storm of requests.

@@ -55,7 +55,8 @@ use list::{ListQuery, Pagination};
 use page::{Page, PageError};
 use router::Router;
 
-/// The number of connections that browsers keep open. Each browser opens up to six.
+/// The number of connections that browsers keep open. Each browser opens up to six. A further connection is served and
+/// then closed.
 const CONNECTIONS_MAX: usize = 512;
 
 #[derive(Debug, thiserror::Error)]

@@ -25,11 +25,12 @@ use crate::user::User;
 use crate::{Level, Page, PageContext, PageError, Services, assets, response};
 
 /// The maximum size of a query string, and its maximum number of parameters. Pages repeat the parameters in their links
-/// and forms, so both count against their weight.
+/// and forms, so both count against their weight. The console's own links are shorter.
 const QUERY_BYTES_MAX: usize = 2 << 10;
 const QUERY_PARAMS_MAX: usize = 32;
 
-/// The maximum number of pages that gather data at a time. A further one waits for up to `QUEUE_TIMEOUT`.
+/// The maximum number of pages that gather data at a time. A further one waits for up to `QUEUE_TIMEOUT`. It then says
+/// that the console is busy, and reloads itself.
 const CONCURRENT_PAGES_MAX: usize = 8;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -22,11 +22,13 @@ use crate::{LibraryError, SchemaError, SchemaText, SchemaType, clip_cause};
 /// The argument with which a decoder starts its worker.
 pub const WORKER_COMMAND: &str = "decode-schemas";
 
-/// The memory of a worker, including its stack. The libraries recurse through nested types and values.
+/// The memory of a worker, including its stack. The libraries recurse through nested types and values. A record that
+/// needs more is shown as raw bytes, with the reason.
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 const STACK_BYTES: usize = 32 << 20;
 
-/// The time for one request, and the exit code of a worker that exceeds it.
+/// The time for one request, and the exit code of a worker that exceeds it. The record is then shown as raw bytes, with
+/// the reason.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(2);
 const TIMEOUT_EXIT_CODE: u8 = 124;
 

@@ -21,7 +21,8 @@ use sakia_replica::replica_manager::messages::ReplicaMessage;
 use super::partition_entries::{MergedEntry, merge_entries};
 use super::{ApiContext, resolve_partition, resolve_topic};
 
-/// The upper bound on the request's timeout for all live replicas to advance their log start offsets.
+/// The upper bound on the request's timeout for all live replicas to advance their log start offsets. Clients ask for
+/// 30 to 60 seconds, and the deletion continues after a timeout.
 const MAX_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The timeout while other requests wait for the memory that this one holds.

@@ -16,10 +16,11 @@ use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, Describ
 use super::ApiContext;
 use super::redacted_metrics::merge_series;
 
-/// A larger page fails with MESSAGE_TOO_LARGE, because the sums over a truncated one would be wrong.
+/// A larger page fails with MESSAGE_TOO_LARGE, because the sums over a truncated one would be wrong. The number of
+/// series in each family is bounded.
 const PAGE_BYTES_MAX: usize = 32 << 20;
 
-/// A request with more prefixes fails with INVALID_REQUEST.
+/// A request with more prefixes fails with INVALID_REQUEST. Sakia's tools select only a few families.
 const PREFIXES_MAX: usize = 256;
 
 const TOPIC_LABEL: &str = "topic";

@@ -18,7 +18,8 @@ use sakia_replica::replica_manager::{ReplicaQuery, merge_topic_replicas};
 
 use super::{ApiContext, ENTRY_BYTES, missing_topic_error};
 
-/// The most partitions that a response lists, whatever the request asks for. They take less than 8 MB.
+/// The most partitions that a response lists, whatever the request asks for. They take less than 8 MB. The totals still
+/// cover all partitions.
 const LISTED_PARTITIONS_MAX: usize = 100_000;
 
 pub(super) async fn handle(

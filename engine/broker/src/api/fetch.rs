@@ -36,7 +36,7 @@ use super::fetch_wait::wait_for_records;
 use super::{ApiContext, relay, replica_fetch};
 use crate::quota::FetchThrottle;
 
-/// The upper bound on a consumer's `max_wait_ms`.
+/// The upper bound on a consumer's `max_wait_ms`. The fetch then returns empty, and the client sends the next one.
 pub(super) const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The minimum share of the response memory per shard.

@@ -20,7 +20,8 @@ use super::{ApiContext, resolve_topic};
 /// The largest request that is not screened. It has at most 1,024 partitions.
 pub(super) const SMALL_FETCH_BYTES_MAX: usize = 16 << 10;
 
-/// The number of unknown or denied partitions that a request may add to a session.
+/// The number of unknown or denied partitions that a request may add to a session. A request with more gets no session.
+/// Consumers drop such partitions at their next metadata refresh.
 const SESSION_REJECTIONS_MAX: usize = 1024;
 
 /// A request whose unknown and denied partitions are kept out of its session.

@@ -33,7 +33,8 @@ use super::{ApiContext, decode, ready, respond_with, unsupported};
 /// failover.
 const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// The maximum time to wait for the controller, including failed attempts to reach it.
+/// The maximum time to wait for the controller, including failed attempts to reach it. It covers many controller
+/// failovers. The client then gets `REQUEST_TIMED_OUT` and retries.
 const FORWARD_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// The timeout of the requests that have no such field, which is how long clients wait by default.

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use sakia_io::maybe_yield;
 use sakia_protocol::codec::{Encode, Writer};
 
-/// The encoded size of repeated entries after which a response omits further ones.
+/// The encoded size of repeated entries after which a response omits further ones. The first occurrence of each name
+/// always gets its entry, and ordinary clients repeat none.
 const REPEATED_BYTES_MAX: usize = 1 << 20;
 
 /// Builds the response entry of each request entry in order. The first entry with a given key is never omitted.

@@ -27,7 +27,8 @@ use crate::apply::check_topic_name;
 /// The maximum number of configs that one request can describe, apart from those of distinct topics.
 ///
 /// A request can repeat a resource or invent any number of groups, and would otherwise cause a response that is
-/// thousands of times larger. Further resources get `INVALID_REQUEST`.
+/// thousands of times larger. Further resources get `INVALID_REQUEST`. A broker describes only itself, and the limit is
+/// enough for thousands of groups.
 const EXTRA_CONFIGS_MAX: usize = 30_000;
 
 /// The estimated number of configs of a topic and of any other resource, and the encoded size of a config.

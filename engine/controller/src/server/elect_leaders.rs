@@ -23,7 +23,8 @@ use crate::command::{ElectLeaders, ElectionType};
 use crate::limits::ADMIN_ENTRIES_MAX;
 use crate::{CommandError, Controller};
 
-/// The maximum time that a response waits for leadership transfers, regardless of the client's timeout.
+/// The maximum time that a response waits for leadership transfers, regardless of the client's timeout. The transfers
+/// continue after the response.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// The delay between batches of automatic elections, which gives producers time to find the new leaders.

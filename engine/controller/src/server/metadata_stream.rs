@@ -21,7 +21,8 @@ use crate::{Controller, watch};
 /// A response ends at the first entry boundary at which its events have reached this size.
 const STREAM_EVENT_BYTES_SOFT_MAX: usize = 8 << 20;
 
-/// How long the response to an admin change waits for the brokers to fetch the change.
+/// How long the response to an admin change waits for the brokers to fetch the change. The change is confirmed in any
+/// case, and becomes visible later, as in Kafka.
 const PROPAGATION_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The index after which each registered broker has last asked for events. It has sent all earlier ones to its shards.

@@ -24,7 +24,8 @@ pub(super) const EVICTION_IDLE_MIN: Duration = Duration::from_hours(1);
 /// The number of IDs that never expire early. A coordinator with so few is not what has filled the memory.
 pub(super) const EVICTION_KEPT_IDS: usize = 256;
 
-/// The maximum size of a transactional ID in bytes. A longer ID gets `INVALID_REQUEST`.
+/// The maximum size of a transactional ID in bytes. A longer ID gets `INVALID_REQUEST`. Generated IDs have fewer than
+/// 300 bytes.
 pub(super) const ID_BYTES_MAX: usize = 1024;
 
 /// The maximum number of records in one append, when the timers of many IDs fire together.

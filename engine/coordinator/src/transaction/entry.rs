@@ -17,7 +17,8 @@ use super::request::{TransactionResponse, WriteMarkers};
 use crate::state_machine::millis;
 use crate::{Clock, Ticket};
 
-/// The maximum number of parked requests per transactional ID. Further ones get `CONCURRENT_TRANSACTIONS`.
+/// The maximum number of parked requests per transactional ID. Further ones get `CONCURRENT_TRANSACTIONS`. Kafka
+/// returns that error without parking any.
 pub(super) const PARKED_MAX: usize = 64;
 
 /// How long a request stays parked before it gets `CONCURRENT_TRANSACTIONS`. It is short, because the request delays

@@ -17,7 +17,8 @@ const LAST_ISSUED_EPOCH: ProducerEpoch = ProducerEpoch::new(i16::MAX - 1);
 
 /// The maximum number of partitions in a transaction. A request that adds more gets `POLICY_VIOLATION`.
 ///
-/// One record lists all partitions, and stays below 13 MB with this limit even if each has its own topic.
+/// One record lists all partitions, and stays below 13 MB with this limit even if each has its own topic. To reach it,
+/// a producer would have to write to a quarter of the default `max.partitions` between two commits.
 pub(super) const PARTITIONS_MAX: usize = 50_000;
 
 /// Estimates the memory for a partition of a transaction, including the copy from which its marker is sent.

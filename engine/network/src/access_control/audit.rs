@@ -9,7 +9,7 @@ use sakia_security::Principal;
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The numbers of denials that one thread logs per interval. Further ones are counted. The limit for each principal
-/// keeps one principal from hiding the others.
+/// keeps one principal from hiding the others. Admin changes are logged without a limit.
 const DENIALS_PER_PRINCIPAL_MAX: u32 = 20;
 const DENIALS_MAX: u32 = 200;
 

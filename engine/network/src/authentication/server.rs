@@ -31,7 +31,8 @@ const RETAINED_COPIES: usize = 3;
 /// The limit of `connection.failed.authentication.delay.ms`. It bounds the lifetime of a rejected connection.
 const FAILURE_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// How long a SCRAM exchange waits for a starting node to load its metadata, and how often it checks.
+/// How long a SCRAM exchange waits for a starting node to load its metadata, and how often it checks. After the
+/// timeout, the connection is closed without an error, and the client retries.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

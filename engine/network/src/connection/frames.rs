@@ -47,7 +47,8 @@ const PROGRESS_PARTS: usize = 64;
 /// intervals. At that rate, its frame would take over five minutes.
 const STALLED_CHECKS_MAX: u32 = 5;
 
-/// Replaces `STALLED_CHECKS_MAX` for a frame that has counted as arrived.
+/// Replaces `STALLED_CHECKS_MAX` for a frame that has counted as arrived. Even at that rate, the frame would take over
+/// a minute, and clients time out after 30 seconds.
 const ARRIVED_STALLED_CHECKS_MAX: u32 = 1;
 
 /// The range of the interval at which a connection that waits for memory checks whether its frame has arrived.

@@ -19,9 +19,11 @@ use ureq::{Agent, Body};
 
 use crate::tls::{log_skipped_entries, read_tls_inputs_blocking};
 
-/// The default time limit of a request, from the name lookup to the end of the response.
+/// The default time limit of a request, from the name lookup to the end of the response. Requests to an identity
+/// provider run in the background and are retried, while the previous keys and token stay in use.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The maximum size of a response. If an identity provider exceeds it, the previous keys and token stay in use.
 pub(crate) const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// The reason that a request has failed. It contains no secret, because its URLs have neither credentials nor a query.

@@ -47,7 +47,8 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a request body, which is enough for a login with a token.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// A connection is closed after it has been idle, or has stalled in a request or response, for this long.
+/// A connection is closed after it has been idle, or has stalled in a request or response, for this long. The client
+/// then opens a new one. A large response may take longer if it makes progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const PLAIN_TEXT: &str = "text/plain; charset=utf-8";

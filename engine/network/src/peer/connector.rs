@@ -15,7 +15,8 @@ use crate::tls::TlsConnector;
 use crate::transport::Transport;
 
 /// The timeout of the TLS handshake, and that of SASL. It is independent of the request that opens the connection, so
-/// that a series of requests with short timeouts can still establish one.
+/// that a series of requests with short timeouts can still establish one. Each takes at most four round trips, and a
+/// failed attempt is retried.
 pub(super) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The security protocol and the credentials for one kind of peer. The default is plaintext.

@@ -30,7 +30,8 @@ use step_timer::StepTimer;
 /// The maximum number of TLS handshakes that have been started and are not complete. Further ones wait.
 ///
 /// A higher limit would help distant clients. It would harm a process that runs many clients, which has to work through
-/// all its handshakes before it gets back to the first.
+/// all its handshakes before it gets back to the first. Even with a round trip of 600 ms, this one allows 1,700
+/// handshakes per second.
 pub(crate) const HANDSHAKES_MAX: usize = 1024;
 
 /// The number of additional handshakes for addresses that have at most `QUIET_ADDRESS_CONNECTIONS_MAX` unauthenticated
@@ -54,7 +55,8 @@ const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The size of the buffers that every connection may have. The messages of most clients fit into them.
 const BASE_BYTES: usize = 4 << 10;
 
-/// The total size of the buffers beyond `BASE_BYTES`. At the limit, a connection that has such buffers is evicted.
+/// The total size of the buffers beyond `BASE_BYTES`. At the limit, a connection that has such buffers is evicted. Only
+/// a large message that has partly arrived counts, so this holds 700 tokens of 16 KiB that are in transit at once.
 pub(crate) const EXCESS_BYTES_MAX: usize = 24 << 20;
 
 /// The number of SASL messages that are evaluated between two polls for I/O.

@@ -35,7 +35,8 @@ use super::step::OperationCost;
 use crate::partition::Partition;
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 
-/// The time that one step may spend on regular expressions, while the other groups of its partition wait.
+/// The time that one step may spend on regular expressions, while the other groups of its partition wait. The group
+/// continues at its next heartbeats, so it only gets its topics later.
 const MATCH_TIME_MAX: Duration = Duration::from_millis(50);
 
 pub type GroupRuntime = CoordinatorRuntime<GroupHost>;

@@ -30,10 +30,12 @@ const READ_INTERVAL: Duration = Duration::from_secs(10);
 const READS_PER_SAMPLE: u64 = 3;
 
 /// The number of pairs of a group and a topic that a shard publishes. It omits those that are the least behind.
+/// `sakia_group_lag_omitted_series` counts them.
 pub const LAG_SERIES_MAX: usize = 1_000;
 
 /// The number of committed offsets that a shard samples, which bounds its memory and its traffic. It omits the pairs
 /// of a group and a topic that come after them, in the order of the offsets topic's partitions and of the group IDs.
+/// `sakia_group_lag_omitted_series` counts them.
 const SAMPLED_OFFSETS_MAX: usize = 50_000;
 
 /// The number of distinct high watermarks that are kept per partition. They cover at least eight minutes.

@@ -16,7 +16,8 @@ use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::{AppendBatch, AppendRequest};
 
 /// The maximum record bytes in one batch. A larger append is split into several batches. A single larger record is
-/// rejected with `MESSAGE_TOO_LARGE`, because followers could not fetch it.
+/// rejected with `MESSAGE_TOO_LARGE`, because followers could not fetch it. A classic group is stored in one record,
+/// which Kafka limits to 1 MiB by default.
 const MAX_BATCH_BYTES: usize = 16 << 20;
 const _: () = assert!(MAX_BATCH_BYTES < sakia_network::peer::PEER_RESPONSE_BYTES_MAX / 2);
 

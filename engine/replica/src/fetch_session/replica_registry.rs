@@ -15,7 +15,8 @@ use sakia_protocol::ids::BrokerId;
 
 use super::ReplicaSession;
 
-/// The number of sessions per fetcher of a registered broker. All other followers share the same number.
+/// The number of sessions per fetcher of a registered broker. All other followers share the same number. A fetcher uses
+/// only one session at a time.
 const SESSIONS_PER_FETCHER_MAX: usize = 2;
 
 /// How many more partitions than the cluster has a session may list, because the follower's metadata can be older or

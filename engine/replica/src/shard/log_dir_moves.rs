@@ -11,6 +11,7 @@ use sakia_log::log_dir::PartitionDir;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 
 /// The maximum number of preferred directories. Clients can name any partition, so the first is dropped at the limit.
+/// An entry lasts only until its replica is created.
 const PREFERENCES_MAX: usize = ADMIN_ENTRIES_MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -16,7 +16,8 @@ use crate::metrics::{per_topic, purgatory_size, summed_over_shards};
 /// The `partition` label of the sums that replace the series of a topic's partitions.
 const ALL_PARTITIONS: &str = "all";
 
-/// The maximum number of series per partition-level metric.
+/// The maximum number of series per partition-level metric. Further series are added up as `__other__`, and no request
+/// is affected.
 const PARTITION_SERIES_MAX: usize = 100_000;
 
 declare_metrics! {

@@ -21,7 +21,7 @@ use super::rule::QuotaRule;
 use crate::Principal;
 
 /// The maximum number of client IDs or addresses that have a limiter of their own under one default quota of one user.
-/// Further ones share one limiter.
+/// Further ones share one limiter. Idle limiters expire, so only active clients count.
 pub(super) const CLIENTS_PER_GROUP_MAX: usize = 10_000;
 
 /// With this many limiters, further client IDs and addresses share one, as above. With twice as many, further users do

@@ -32,7 +32,7 @@ use super::der;
 use crate::config::{ClientAuth, TlsConfig};
 
 /// A server names the CAs that it trusts only if their names take at most this many bytes. This bounds the size of its
-/// handshake messages.
+/// handshake messages. If it names none, clients send their certificate anyway.
 const CA_NAMES_BYTES_MAX: usize = 8 << 10;
 
 /// Verifies the certificates of servers or of clients against a set of trusted certificates.

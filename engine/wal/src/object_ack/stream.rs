@@ -46,7 +46,7 @@ use crate::messages::{CheckpointLogStates, UploadBatch, WalMetadataRecord, WalOb
 
 /// The maximum total size of the log states in one checkpoint. Partitions that do not fit are omitted, and a new leader
 /// without a local log must then download all of the partition's records before it serves requests. A producer takes at
-/// most 230 bytes in each partition.
+/// most 230 bytes in each partition. The limit thus holds at least 290,000 pairs of a producer and a partition.
 pub(super) const CHECKPOINT_LOGS_BYTES: usize = 64 << 20;
 
 /// A checkpoint is due early once this many objects, or this many bytes, have been published since the last one.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use sakia_io::Instant;
 
-/// The number of attempts that may fail, or be in progress, within one window.
+/// The number of attempts that may fail, or be in progress, within one window. Successful logins do not count, and the
+/// page says when to try again.
 const ATTEMPTS_MAX: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(60);
 

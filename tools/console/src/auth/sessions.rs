@@ -13,6 +13,7 @@ use sakia_security::Secret;
 use crate::ConsoleConfig;
 use crate::user::User;
 
+/// The time after which a session ends and its user logs in again.
 const LIFETIME: Duration = Duration::from_hours(8);
 
 /// The time after which an unused session releases its copy of the metadata, which can have tens of megabytes.

@@ -14,7 +14,8 @@ use usize_cast::FromUsize;
 use super::limited_producer::FULL_BATCH_BYTES_MIN;
 use super::rates::Counts;
 
-/// The maximum number of client IDs that a shard exports. Those with the most bytes are chosen.
+/// The maximum number of client IDs that a shard exports. Those with the most bytes are chosen. This limits only the
+/// detail of the metrics.
 const CLIENTS_MAX: usize = 20;
 
 const fn per_client(name: &'static str) -> Description {

@@ -23,6 +23,8 @@ use crate::quota::ConnectionThrottle;
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
 /// The maximum number of connections that a shard measures. A further one has to wait until another is idle or closed.
+/// Until then it is missing from the console's list of clients and its advice on producers. Only active producers and
+/// consumers count.
 const CONNECTIONS_MAX: usize = 16_384;
 
 /// The number of clients with their own gauges on each shard.

@@ -23,7 +23,7 @@ use sakia_security::config::{ClientAuth, ListenerSecurityConfig};
 use super::status::NodeStatus;
 use crate::api::redacted_metrics::hide_names;
 
-/// Maximum number of connections of scrapers.
+/// Maximum number of connections of scrapers. Each scraper keeps one, and probes do not count.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Interval between rotations of the quantile windows. The ten retained windows cover five minutes.

@@ -16,7 +16,7 @@ use crate::group::modern::update::Rejection;
 const TOPOLOGY_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum size of a subtopology ID or a process ID, which are compared for every task, and of an endpoint's host,
-/// which every member receives.
+/// which every member receives. In Kafka Streams, the two IDs are a number and a UUID.
 const SHORT_ID_BYTES_MAX: usize = 255;
 
 /// The maximum estimated memory for the client tags of a member.

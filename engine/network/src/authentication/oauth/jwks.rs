@@ -28,6 +28,7 @@ const FILE_REFRESH_INTERVAL_MAX: Duration = Duration::from_mins(1);
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// How long a connection waits for a refresh, and how often it checks. It polls because it may be on any shard.
+/// Providers publish a key before they use it, and a client that times out retries.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

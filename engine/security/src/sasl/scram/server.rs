@@ -9,7 +9,8 @@ use crate::sasl::server::{Authenticated, SaslServerError, check_authorization_id
 use crate::sasl::{split_gs2_header, unescape_name};
 
 /// The maximum size of the client's first message. The server keeps several copies of its parts until the client's
-/// second message, so this limit bounds what an unauthenticated peer can hold.
+/// second message, so this limit bounds what an unauthenticated peer can hold. The message has only a user name and a
+/// nonce.
 pub(super) const CLIENT_FIRST_BYTES_MAX: usize = 2048;
 
 /// A server that has sent its challenge and awaits the client's proof.
