@@ -16,7 +16,7 @@ use sakia_protocol::list_offsets::EARLIEST;
 
 use crate::checkers::checks::{self, RECOVERY_TIMEOUT};
 use crate::checkers::coverage::{self, Check};
-use crate::checkers::history::TopicPartition;
+use crate::checkers::history::{TopicPartition, is_tombstone};
 use crate::harness::client::{FetchParams, KafkaClient, PartitionView};
 use crate::harness::scenario::Simulation;
 use crate::harness::share_client::{ACCEPT, LOCK_DURATION, REJECT};
@@ -151,11 +151,15 @@ pub fn check(run: &Simulation, partitions: &[TopicPartition], dead_letters: Opti
     let checker = &history.share_checker;
     let deadline = cluster.world.now() + RECOVERY_TIMEOUT;
     for tp in partitions {
+        // An earlier leader may have removed a tombstone that the present one has cleaned later, and so keeps longer.
+        let has_expired = |offset: i64| {
+            history.with(tp, |known| offset < known.tombstones_expired_below && is_tombstone(&known.committed[&offset]))
+        };
         // The log is read again each time, because retention and compaction may still remove records.
         let first_missing = || {
             let start = checks::list_offsets(cluster, std::slice::from_ref(tp), EARLIEST)[tp];
             let offsets = checks::read_committed(cluster, history, tp, FetchSource::Leader, start).received.take();
-            offsets.into_iter().find(|offset| !checker.is_attempted(tp, *offset))
+            offsets.into_iter().find(|offset| !checker.is_attempted(tp, *offset) && !has_expired(*offset))
         };
         while let Some(offset) = first_missing() {
             assert!(cluster.world.now() < deadline, "the share group has skipped {tp:?} at {offset}");

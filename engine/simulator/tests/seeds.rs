@@ -64,7 +64,8 @@ use crate::tests::object_ack::restore::second_owners::{run_after_scenario, secon
 /// seed 3717424715, the ISR shrinks while the records of an overfilled partition are read back. In
 /// seed 552038163, a broker boots with a full disk. In seed 552038949, a consumer relies on a recovered marker that is
 /// truncated later. In seed 4023686950, a remote segment ends with a transaction marker. In seed 4023687246, a long
-/// backlog of remote segments expires while the metadata topic has two leaders.
+/// backlog of remote segments expires while the metadata topic has two leaders. In seed 2953220410, a tombstone expires
+/// on a leader before a share group reaches it, and the next leader still has it.
 const REGRESSION_SEEDS: &[u64] = &[
     14,
     54,
@@ -99,6 +100,7 @@ const REGRESSION_SEEDS: &[u64] = &[
     2_747_746_286,
     2_747_746_473,
     2_839_792_627,
+    2_953_220_410,
     3_164_109_854,
     3_469_588_311,
     3_469_588_508,
