@@ -240,7 +240,8 @@ def test_browser_pages_through_tiered_and_compacted_logs(cluster, client):
 
     commit(cluster, "archive", "cold", [15])
     age = table_rows(client.page("/group", id="archive"))[-1][5]
-    assert re.fullmatch(r"[\d.]+ m?s|\d min.*", age) and age != "0 s", "tiered records are dated by their segments"
+    assert re.fullmatch(r"(≥ )?([\d.]+ m?s|\d min.*)", age), "tiered records are dated by their segments"
+    assert age.removeprefix("≥ ") != "0 s"
 
     create(cluster, "sparse", configs=small_segments | {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0})
     for number in range(30):
