@@ -224,7 +224,7 @@ fn with_an_authorizer_a_user_sees_the_lag_only_of_groups_and_topics_that_it_may_
         let own = [(ResourceType::Group, "app"), (ResourceType::Group, "pay"), (ResourceType::Topic, "orders")];
         add_acls(&kafka, "alice", &own.map(|(kind, name)| (Allow, AclOperation::Describe, kind, name))).await;
         add_acls(&kafka, "alice", &[on_cluster(AclOperation::Describe)]).await;
-        for (group, topic) in [("app", "orders"), ("audit", "orders"), ("pay", "payroll")] {
+        for (group, topic) in [("app", "orders"), ("invoicing", "orders"), ("pay", "payroll")] {
             commit(&kafka, group, topic, 1).await;
         }
     });
@@ -236,6 +236,6 @@ fn with_an_authorizer_a_user_sees_the_lag_only_of_groups_and_topics_that_it_may_
         let page = String::from_utf8_lossy(&response.page);
         let groups = sakia_metrics::samples(&page).filter(|sample| sample.family == OFFSETS);
         assert_eq!(Vec::from_iter(groups.map(|sample| sample.label("group").to_owned())), ["app"]);
-        assert!(!page.contains("audit") && !page.contains("payroll"), "{page}");
+        assert!(!page.contains("invoicing") && !page.contains("payroll"), "{page}");
     });
 }
