@@ -10,7 +10,8 @@ use sakia_io::{now, random_u64, sleep};
 use sakia_remote::StoreError;
 use sakia_store::retry::StoreRetry;
 
-/// The time after which a request is no longer retried. The next fetch or the next task interval starts again.
+/// The time after which a request fails instead of being retried. The work is not lost: a consumer fetches again, and
+/// a background task repeats it in its next run.
 const RETRY_DEADLINE: Duration = Duration::from_secs(30);
 
 /// One attempt is charged at most `RETRY_DEADLINE / MIN_ATTEMPTS`, so that even very slow requests get this many

@@ -43,8 +43,8 @@ impl fmt::Display for Spread {
     }
 }
 
-/// Returns the run that stands for all of `runs`, which must not be empty. It has the median p99 latency if the rate was
-/// fixed, and otherwise the median throughput.
+/// Returns the median run of `runs`, which must not be empty. That is the one with the median p99 latency if the rate
+/// was fixed, and otherwise the median throughput.
 pub fn median_run<'a>(runs: impl IntoIterator<Item = &'a RunResult>) -> &'a RunResult {
     let rank = |run: &RunResult| match run.consume.as_ref().or(run.produce.as_ref()) {
         Some(stream) if run.has_fixed_rate() => stream.latency.as_ref().map_or(0.0, |latency| latency.p99_us as f64),

@@ -16,7 +16,7 @@ use sakia_security::sasl::scram::SaltedPasswordCache;
 use crate::tls::{self, Transport};
 use crate::{BrokerAddress, ClientError, Connector, renewal_time};
 
-/// Sakia's own APIs that the tools also try on other brokers.
+/// Sakia's own read-only APIs. The tools may send them before they know whether the broker is Sakia or another product.
 const DESCRIBING_EXTENSIONS: [ApiKey; 4] =
     [ApiKey::DescribeMetrics, ApiKey::DescribeReplicas, ApiKey::DescribeLag, ApiKey::DescribeControllers];
 

@@ -151,7 +151,7 @@ impl PageContext {
         true
     }
 
-    /// Records in this page's metadata that no broker responds.
+    /// Marks all brokers as unresponsive for the rest of this page, so that it shows no partition as healthy.
     pub(crate) fn mark_all_unresponsive(&mut self) {
         Rc::make_mut(&mut self.metadata).add_probes(&BTreeMap::new());
     }

@@ -112,7 +112,7 @@ async fn denied(
             let access = context.access_control.access(&image.acls, request);
             access.is_allowed(AclOperation::Describe, resource_type, &name)
         });
-        // The ACLs of a group are unknown if its label may stand for another ID.
+        // A label that was shortened or escaped may not be the group's ID, so the group's ACLs cannot be checked.
         if !(is_allowed && is_verbatim_label(&name)) {
             denied.insert(name);
         }

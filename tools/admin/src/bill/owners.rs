@@ -33,7 +33,7 @@ pub struct Charges {
     pub wal: Amount,
     /// The owner's own writes and reads across zones.
     pub client_traffic: Amount,
-    /// Tiered storage. The cluster also has its backups and new replicas here.
+    /// Tiered storage. In the cluster's row, this also includes backups and the copying of new replicas.
     pub other: Amount,
     pub total: Amount,
 }
@@ -216,8 +216,9 @@ impl<'a> Attribution<'a> {
     fn divide(&self) -> Ledger<'a> {
         let mut ledger = Ledger::default();
         let written = self.client_bytes(ClientMeasure::Written);
-        // Recompression and transaction markers make the two counts differ, so the difference belongs to other
-        // producers only as far as the brokers have any without a series.
+        // A topic's bytes can exceed the sum of its producers' bytes because some producers have no series, but also
+        // because of recompression and transaction markers. Only the former counts, so the total of the producers
+        // without a series bounds the difference.
         let unknown_writes = |topic: &str| {
             let bytes_in = self.bill.get(&Quantity::Topic(TopicMeasure::BytesIn, topic.to_owned()));
             (bytes_in - written.sum(topic)).at_least_zero().min(written.others)

@@ -5,7 +5,7 @@ use sakia_admin::format;
 
 use crate::output::{printable, table_with_numbers};
 
-/// What the row without a topic stands for.
+/// The name of the row for the costs that belong to no topic.
 const CLUSTER: &str = "(cluster and deleted topics)";
 
 const CHARGES: [&str; 5] = ["replication", "remote WAL", "client traffic", "other", "per month"];

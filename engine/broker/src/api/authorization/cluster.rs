@@ -57,7 +57,7 @@ cluster_rules! {
 impl Rule for DescribeControllersRequest {
     type Denied = ();
 
-    /// The response has both metrics and configs.
+    /// Requires the permissions for both metrics and configs, because the response has both.
     fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeControllersResponse> {
         [Describe, DescribeConfigs]
             .into_iter()

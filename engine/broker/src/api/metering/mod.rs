@@ -11,18 +11,19 @@
 //! | `limited_producer` | The decision to replicate a producer's partitions directly |
 
 mod limited_producer;
+mod pending;
 mod producers;
 mod rates;
 mod traffic;
 mod writes;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, poll_started_at};
 use sakia_network::connection::{Request, Response};
-use sakia_protocol::ids::TopicId;
+use sakia_protocol::ids::{MetadataIndex, TopicId};
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::ZoneRelation;
@@ -40,6 +41,7 @@ pub(super) use rates::ClientRateFamilies;
 use rates::{ClientRates, ConnectionCounts, Counts};
 use traffic::ClientTraffic;
 pub(super) use traffic::TrafficFamilies;
+use writes::ClientWrites;
 pub(super) use writes::{WriteFamilies, WrittenBytes};
 
 /// The measurements of one connection.
@@ -100,15 +102,22 @@ impl MeteredProduce {
 
 /// The measurements of one shard's clients.
 pub(super) struct ClientMeter {
+    replicas: Rc<ReplicaManager>,
     traffic: ClientTraffic,
+    writes: ClientWrites,
     rates: ClientRates,
+    /// The metadata in which the shard has last looked for deleted topics.
+    checked_index: Cell<Option<MetadataIndex>>,
 }
 
 impl ClientMeter {
     pub(super) fn new(replicas: &Rc<ReplicaManager>, metrics: &ApiMetrics) -> Self {
         Self {
+            replicas: replicas.clone(),
             traffic: ClientTraffic::new(replicas.clone(), metrics),
+            writes: ClientWrites::new(replicas.clone(), metrics),
             rates: ClientRates::new(metrics.client_rates.clone(), metrics.producers.clone(), replicas.id.index()),
+            checked_index: Cell::new(None),
         }
     }
 
@@ -133,7 +142,7 @@ impl ClientMeter {
 
     /// Attributes the batches of one topic to the producer that has sent `request`.
     pub(super) fn attribute_write(&self, request: &Request, topic: TopicId, bytes: WrittenBytes) {
-        self.traffic.record_write(request, topic, bytes);
+        self.writes.record(request, topic, bytes);
     }
 
     /// Counts the response to a produce request. `path` is the slowest one that the response has waited for.
@@ -180,9 +189,16 @@ impl ClientMeter {
         connection.counts.add(Counts { bytes_out: u64::from_usize(response.length()), ..Counts::default() });
     }
 
-    /// Publishes what has been counted since the previous call.
+    /// Publishes what has been counted since the previous call, and evicts the series of deleted topics.
     pub(super) async fn publish(&self) {
         self.traffic.publish().await;
+        self.writes.publish().await;
+        let metadata = self.replicas.metadata();
+        if self.checked_index.replace(metadata.index()) != metadata.index() {
+            let is_deleted = |name: &str| metadata.with_image(|image| image.topic_named(name).is_none());
+            self.traffic.remove_topics(is_deleted);
+            self.writes.remove_topics(is_deleted);
+        }
         self.rates.maybe_publish().await;
     }
 }

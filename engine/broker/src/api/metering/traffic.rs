@@ -1,49 +1,34 @@
 //! Counts the traffic with producers and consumers by zone, and attributes the part that crosses zones to clients.
 //!
 //! The totals count whole frames, as a cloud provider does. The series of single clients count record batches, which
-//! belong to a topic. All shards share those series, so a shard collects its counts in a map of its own, and publishes
-//! them once a second.
+//! belong to a topic.
 //!
 //! Shards publish in the same order every time, so if a full table evicted its least recently used key for each new
 //! one, no key would last until its next update. A new key is instead counted in `__other__` until idle keys expire.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::{Instant, now, yield_now};
-use sakia_metrics::{
-    Counter, Counters, Gauge, GaugeGuard, Gauges, LocalCounter, OTHER, declare_metrics, label_value, metric,
-};
+use sakia_io::{Instant, now};
+use sakia_metrics::{Counter, Counters, Gauge, GaugeGuard, Gauges, LocalCounter, OTHER, declare_metrics, metric};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::header::LENGTH_BYTES;
-use sakia_protocol::ids::{MetadataIndex, TopicId};
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::{CostCategory, ZoneRelation};
-use sakia_remote::tiered::TIER_METADATA_TOPIC;
-use sakia_replica::metrics::client_series::{ClientFamilies, ClientKey, ClientSeriesTable, labels, per_client};
+use sakia_replica::metrics::client_series::{ClientFamilies, ClientSeriesTable, labels, per_client};
 use sakia_replica::metrics::cost::cross_zone_bytes;
 use sakia_replica::metrics::to_gauge_value;
 use sakia_replica::pacing::pace;
 use sakia_replica::replica_manager::ReplicaManager;
 use usize_cast::FromUsize;
 
-use super::writes::{self, WriteFamilies, WrittenBytes};
+use super::pending::{CountsOwner, PendingCounts};
 use crate::api::find_topic;
 use crate::api::metrics::ApiMetrics;
-
-/// The maximum number of pairs of connection and topic whose counts a shard collects between two publications. The
-/// counts of further pairs are added to `__other__`.
-const PENDING_MAX: usize = 16_384;
-
-/// The key of those further pairs. No topic has this ID.
-const OVERFLOW: (u64, TopicId) = (0, TopicId::ZERO);
-
-/// The number of pairs that a shard publishes before it yields to its other tasks.
-const PENDING_PER_YIELD: usize = 32;
 
 /// The `cause` of bytes that were replicated directly because the bucket would have throttled their producer.
 const DIRECT: &str = "direct";
@@ -137,27 +122,14 @@ impl FrameCounters {
 
 /// The unpublished counts of one connection for one topic.
 #[derive(Default)]
-struct PendingCounts {
-    principal: Box<str>,
-    client_id: Box<str>,
+struct TrafficCounts {
     produced: u64,
     fetched: u64,
     direct: u64,
     recommended_batch_bytes: u64,
-    written: WrittenBytes,
 }
 
-impl PendingCounts {
-    fn new(request: &Request) -> Self {
-        let label = |name: Option<&str>| label_value(name.map(str::as_bytes)).into();
-        let principal = label(Some(request.principal.as_str()));
-        Self { principal, client_id: label(request.client_id.as_deref()), ..Self::default() }
-    }
-
-    fn key(&self, topic: String) -> ClientKey {
-        [self.principal.clone(), self.client_id.clone(), topic.into()]
-    }
-
+impl TrafficCounts {
     /// Returns the causes that have any bytes.
     fn causes(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let causes = [
@@ -168,23 +140,22 @@ impl PendingCounts {
         causes.into_iter().filter(|(_, bytes)| *bytes > 0)
     }
 
-    /// Adds the counts to the series of their key, or else to `__other__`. Returns `false` if the table was full.
+    /// Adds the counts to the series of their owner, or else to `__other__`. Returns `false` if the table was full.
     fn publish(
         &self,
-        topic: Option<String>,
+        owner: &CountsOwner,
         table: &ClientSeriesTable<TrafficFamilies>,
         max_keys: usize,
         time: Instant,
     ) -> bool {
         let families = table.families();
         let add_to_other = || self.causes().for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
-        let Some(topic) = topic.filter(|_| self.causes().next().is_some()) else {
+        let CountsOwner::Client(key) = owner else {
             add_to_other();
             return true;
         };
-        let key = self.key(topic);
-        let labels @ [principal, client_id, topic] = labels(&key);
-        let is_admitted = table.update_if_admitted(&key, max_keys, |series| {
+        let labels @ [principal, client_id, topic] = labels(key);
+        let is_admitted = table.update_if_admitted(key, max_keys, |series| {
             for (cause, bytes) in self.causes() {
                 let labels = [principal, client_id, topic, cause];
                 let series = series.entry(cause).or_insert_with(|| CauseSeries {
@@ -207,23 +178,15 @@ impl PendingCounts {
     }
 }
 
-type Pending = RefCell<BTreeMap<(u64, TopicId), PendingCounts>>;
-
 /// Counts the traffic of one shard's clients.
 pub(super) struct ClientTraffic {
     pub(super) produce: FrameCounters,
     pub(super) fetch: FrameCounters,
     replicas: Rc<ReplicaManager>,
     table: Arc<ClientSeriesTable<TrafficFamilies>>,
-    writes: Arc<ClientSeriesTable<WriteFamilies>>,
-    /// The counts since the last publication, by connection ID and topic.
-    pending: Pending,
-    /// The writes have their own map, so that they do not displace the other counts.
-    pending_writes: Pending,
+    pending: PendingCounts<TrafficCounts>,
     /// The causes for which this shard keeps `__other__` active because a limit was reached, and until when.
     active_overflows: RefCell<BTreeMap<&'static str, (GaugeGuard, Instant)>>,
-    /// The metadata in which the shard has last looked for deleted topics.
-    checked_index: Cell<Option<MetadataIndex>>,
 }
 
 impl ClientTraffic {
@@ -233,11 +196,8 @@ impl ClientTraffic {
             fetch: FrameCounters::new(metrics, CostCategory::Fetch),
             replicas,
             table: metrics.client_traffic.clone(),
-            writes: metrics.client_writes.clone(),
-            pending: RefCell::default(),
-            pending_writes: RefCell::default(),
+            pending: PendingCounts::default(),
             active_overflows: RefCell::default(),
-            checked_index: Cell::new(None),
         }
     }
 
@@ -281,7 +241,7 @@ impl ClientTraffic {
         request: &Request,
         topic: TopicRef<'_>,
         bytes: usize,
-        select: impl FnOnce(&mut PendingCounts) -> &mut u64,
+        select: impl FnOnce(&mut TrafficCounts) -> &mut u64,
     ) {
         if bytes == 0 {
             return;
@@ -289,66 +249,34 @@ impl ClientTraffic {
         let Ok(topic) = self.replicas.with_image(|image| find_topic(image, topic).map(|topic| topic.id)) else {
             return;
         };
-        Self::update(&self.pending, request, topic, |counts| *select(counts) += u64::from_usize(bytes));
+        self.pending.update(request, topic, |counts| *select(counts) += u64::from_usize(bytes));
     }
 
-    pub(super) fn record_write(&self, request: &Request, topic: TopicId, bytes: WrittenBytes) {
-        Self::update(&self.pending_writes, request, topic, |counts| {
-            counts.written.all += bytes.all;
-            counts.written.relayed += bytes.relayed;
-        });
-    }
-
-    fn update(pending: &Pending, request: &Request, topic: TopicId, update: impl FnOnce(&mut PendingCounts)) {
-        let mut pending = pending.borrow_mut();
-        let mut key = (request.connection_id, topic);
-        if pending.len() >= PENDING_MAX && !pending.contains_key(&key) {
-            key = OVERFLOW;
-        }
-        update(pending.entry(key).or_insert_with(|| PendingCounts::new(request)));
-    }
-
-    /// Adds the collected counts to the series of their clients. Evicts the series of deleted topics, and the idle
-    /// ones if the table is full.
+    /// Adds the collected counts to the series of their clients, and evicts the idle series if the table is full.
     pub(super) async fn publish(&self) {
-        let metadata = self.replicas.metadata();
         let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
         let mut is_table_full = false;
-        let mut are_writes_full = false;
-        for (count, (key, counts)) in (1..).zip(self.pending.take().into_iter().chain(self.pending_writes.take())) {
-            let topic = metadata.topic_name(&key.1);
-            // Only brokers write to that topic, and each of them would take a series from the clients.
-            if counts.written.all > 0 && topic.as_deref() == Some(TIER_METADATA_TOPIC) {
-                continue;
-            }
-            let writer = topic.clone().map(|topic| counts.key(topic));
-            are_writes_full |= !counts.written.publish(writer.as_ref(), &self.writes, max_keys, now());
-            let is_admitted = counts.publish(topic, &self.table, max_keys, now());
+        let publish = |owner, counts: TrafficCounts| {
+            let is_admitted = counts.publish(&owner, &self.table, max_keys, now());
             is_table_full |= !is_admitted;
-            if !is_admitted || key == OVERFLOW {
+            if !is_admitted || matches!(owner, CountsOwner::Overflow) {
                 for (cause, _) in counts.causes() {
                     let active = GaugeGuard::new(&self.table.families().active.with(&[OTHER, OTHER, OTHER, cause]));
                     self.active_overflows.borrow_mut().insert(cause, (active, now() + ACTIVE_PERIOD));
                 }
             }
-            if count % PENDING_PER_YIELD == 0 {
-                yield_now().await;
-            }
-        }
+        };
+        self.pending.drain(self.replicas.metadata(), publish).await;
         let time = now();
         mark_inactive(&self.table, time);
         self.active_overflows.borrow_mut().retain(|_, (_, active_until)| *active_until > time);
         if is_table_full {
             self.table.remove_if(|_, series| series.values().all(|cause| cause.active_until <= time));
         }
-        if are_writes_full {
-            writes::evict_idle(&self.writes, time);
-        }
-        if self.checked_index.replace(metadata.index()) != metadata.index() {
-            let is_deleted = |name: &str| metadata.with_image(|image| image.topic_named(name).is_none());
-            self.table.remove_topics(is_deleted);
-            self.writes.remove_topics(is_deleted);
-        }
+    }
+
+    pub(super) fn remove_topics(&self, is_deleted: impl Fn(&str) -> bool) {
+        self.table.remove_topics(is_deleted);
     }
 }
 
@@ -369,13 +297,17 @@ mod tests {
 
     use super::*;
 
+    fn owner(principal: &str, client_id: &str, topic: &str) -> CountsOwner {
+        CountsOwner::Client([principal, client_id, topic].map(Box::from))
+    }
+
     #[test]
     fn each_cause_is_active_until_it_has_paused_or_is_evicted() {
         let registry = Registry::new();
         let table = ClientSeriesTable::new(TrafficFamilies::new(&registry));
         let active_after = |seconds, produced, direct| {
             let time = Instant::from_duration(Duration::from_secs(seconds));
-            PendingCounts { produced, direct, ..Default::default() }.publish(Some("orders".into()), &table, 1, time);
+            TrafficCounts { produced, direct, ..Default::default() }.publish(&owner("", "", "orders"), &table, 1, time);
             mark_inactive(&table, time);
             let mut page = String::new();
             registry.render(&mut page);
@@ -395,9 +327,9 @@ mod tests {
         let registry = Registry::new();
         let table = ClientSeriesTable::new(TrafficFamilies::new(&registry));
         let publish = |client_id: &str, topic: Option<&str>, produced, direct| {
-            let names = PendingCounts { principal: "User:a".into(), client_id: client_id.into(), ..Default::default() };
-            let counts = PendingCounts { produced, direct, recommended_batch_bytes: 65_536, ..names };
-            counts.publish(topic.map(str::to_owned), &table, 1, Instant::from_duration(Duration::ZERO));
+            let owner = topic.map_or(CountsOwner::DeletedTopic, |topic| owner("User:a", client_id, topic));
+            let counts = TrafficCounts { produced, direct, recommended_batch_bytes: 65_536, fetched: 0 };
+            counts.publish(&owner, &table, 1, Instant::from_duration(Duration::ZERO));
             let mut page = String::new();
             registry.render(&mut page);
             let page = page.replace('"', "").replace(OTHER, "*");
@@ -428,9 +360,13 @@ mod tests {
         let table = ClientSeriesTable::new(TrafficFamilies::new(&Registry::new()));
         let admitted = |principal: &str| {
             let publish = |client_id: &&str| {
-                let names = PendingCounts { principal: principal.into(), produced: 1, ..Default::default() };
-                let counts = PendingCounts { client_id: (*client_id).into(), ..names };
-                counts.publish(Some("orders".to_owned()), &table, 5, Instant::from_duration(Duration::ZERO))
+                let counts = TrafficCounts { produced: 1, ..Default::default() };
+                counts.publish(
+                    &owner(principal, client_id, "orders"),
+                    &table,
+                    5,
+                    Instant::from_duration(Duration::ZERO),
+                )
             };
             ["1", "2", "3", "4", "5", "6"].into_iter().filter(publish).collect::<String>()
         };

@@ -1,13 +1,22 @@
 //! Counts what each producer writes to each topic, in whatever zone it is.
 //!
 //! The series have a table of their own, so that producers in the broker's zone do not displace the clients that cause
-//! cross-zone traffic. `traffic` collects the counts and explains how a full table admits keys.
+//! cross-zone traffic. `traffic` explains how a full table admits keys.
 
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::Instant;
+use sakia_io::{Instant, now};
 use sakia_metrics::{Counter, Counters, OTHER, declare_metrics};
-use sakia_replica::metrics::client_series::{ClientFamilies, ClientKey, ClientSeriesTable, labels, per_client};
+use sakia_network::connection::Request;
+use sakia_protocol::ids::TopicId;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
+use sakia_replica::metrics::client_series::{ClientFamilies, ClientSeriesTable, labels, per_client};
+use sakia_replica::replica_manager::ReplicaManager;
+
+use super::pending::{CountsOwner, PendingCounts};
+use crate::api::metrics::ApiMetrics;
 
 /// How long a producer keeps its series in a full table after its last write.
 const ACTIVE_PERIOD: Duration = Duration::from_mins(1);
@@ -30,7 +39,7 @@ pub(in crate::api) struct WrittenBytes {
 
 pub(in crate::api) struct WriteSeries {
     written: Counter,
-    /// It is created by the first relayed batch.
+    /// `None` until the first relayed batch, because most producers never have one.
     relayed: Option<Counter>,
     active_until: Option<Instant>,
 }
@@ -60,19 +69,16 @@ impl ClientFamilies for WriteFamilies {
 }
 
 impl WrittenBytes {
-    /// Adds the bytes to the series of `key`, or else to `__other__`. Returns `false` if the table was full.
-    pub(super) fn publish(
+    /// Adds the bytes to the series of their owner, or else to `__other__`. Returns `false` if the table was full.
+    fn publish(
         self,
-        key: Option<&ClientKey>,
+        owner: &CountsOwner,
         table: &ClientSeriesTable<WriteFamilies>,
         max_keys: usize,
         time: Instant,
     ) -> bool {
-        if self.all == 0 {
-            return true;
-        }
         let families = table.families();
-        let Some(key) = key else {
+        let CountsOwner::Client(key) = owner else {
             families.add_to_other(self);
             return true;
         };
@@ -90,8 +96,50 @@ impl WrittenBytes {
     }
 }
 
+/// Counts the writes of one shard's producers.
+pub(super) struct ClientWrites {
+    replicas: Rc<ReplicaManager>,
+    table: Arc<ClientSeriesTable<WriteFamilies>>,
+    pending: PendingCounts<WrittenBytes>,
+}
+
+impl ClientWrites {
+    pub(super) fn new(replicas: Rc<ReplicaManager>, metrics: &ApiMetrics) -> Self {
+        Self { replicas, table: metrics.client_writes.clone(), pending: PendingCounts::default() }
+    }
+
+    pub(super) fn record(&self, request: &Request, topic: TopicId, bytes: WrittenBytes) {
+        if bytes.all == 0 {
+            return;
+        }
+        self.pending.update(request, topic, |pending| {
+            pending.all += bytes.all;
+            pending.relayed += bytes.relayed;
+        });
+    }
+
+    /// Adds the collected counts to the series of their producers, and evicts the idle series if the table is full.
+    pub(super) async fn publish(&self) {
+        let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
+        let mut is_table_full = false;
+        let publish = |owner, bytes: WrittenBytes| match owner {
+            // Only brokers write to that topic, and each of them would take a series from the clients.
+            CountsOwner::Client([_, _, topic]) if &*topic == TIER_METADATA_TOPIC => {}
+            owner => is_table_full |= !bytes.publish(&owner, &self.table, max_keys, now()),
+        };
+        self.pending.drain(self.replicas.metadata(), publish).await;
+        if is_table_full {
+            evict_idle(&self.table, now());
+        }
+    }
+
+    pub(super) fn remove_topics(&self, is_deleted: impl Fn(&str) -> bool) {
+        self.table.remove_topics(is_deleted);
+    }
+}
+
 /// Evicts the producers that have written nothing for [`ACTIVE_PERIOD`].
-pub(super) fn evict_idle(table: &ClientSeriesTable<WriteFamilies>, time: Instant) {
+fn evict_idle(table: &ClientSeriesTable<WriteFamilies>, time: Instant) {
     table.remove_if(|_, series| series.active_until <= Some(time));
 }
 
@@ -107,8 +155,8 @@ mod tests {
         let table = ClientSeriesTable::new(WriteFamilies::new(&registry));
         let start = Instant::from_duration(Duration::ZERO);
         let write = |client_id: &str, all, relayed| {
-            let key = ["User:a", client_id, "orders"].map(Box::from);
-            WrittenBytes { all, relayed }.publish(Some(&key), &table, 1, start)
+            let owner = CountsOwner::Client(["User:a", client_id, "orders"].map(Box::from));
+            WrittenBytes { all, relayed }.publish(&owner, &table, 1, start)
         };
         let series = |family: &str| {
             let mut page = String::new();

@@ -5,6 +5,7 @@
 
 use sakia_bench::sweep::{CpuCosts, HostProfile, Shape};
 use sakia_config::{BrokerConfig, HostResources};
+use sakia_log::limits::JOURNAL_BYPASS_BYTES;
 use serde::Serialize;
 
 use super::instances::Instance;
@@ -17,9 +18,6 @@ pub(super) const UTILIZATION_MAX: f64 = 0.75;
 
 /// The log tails in memory must hold the writes of this time, so that followers and consumers do not read the drives.
 const TAIL_SECONDS: f64 = 10.0;
-
-/// Smaller batches are written to the journal as well as to their segments.
-const JOURNAL_BYPASS_BYTES: f64 = 256.0 * 1024.0;
 
 pub(super) const BROKERS_MAX: u32 = 3000;
 
@@ -104,7 +102,8 @@ impl Cluster {
         let shards = config.shards as f64;
         let memory_bytes = resources.memory_bytes as f64;
         let network = instance.network_gbit_per_second * 1e9 / 8.0;
-        let writes_per_byte = if load.batch_bytes < JOURNAL_BYPASS_BYTES { 2.0 } else { 1.0 };
+        // Small batches are written to the journal as well as to their segments.
+        let writes_per_byte = if load.batch_bytes < JOURNAL_BYPASS_BYTES as f64 { 2.0 } else { 1.0 };
         let with_brokers = |brokers: u32| {
             let stored = load.bytes_per_second * f64::from(load.replicas) / f64::from(brokers);
             // A cluster in one zone must survive the loss of one broker.
