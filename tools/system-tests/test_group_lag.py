@@ -35,9 +35,13 @@ def test_age_is_that_of_the_record_and_a_partition_without_a_commit_is_not_caugh
     group = cluster.admin("group", "describe", "reports")
     assert (group["total_lag"], group["min_lag"], group["max_lag"]) == (None, 0, 827)
     assert (
-        "without a committed offset"
+        "without a valid committed offset"
         in run_binary("sakia", "group", "describe", "reports", "-b", cluster.bootstrap).stdout
     )
+
+    commit(cluster, "reports", "dated", [9999, 827])
+    group = cluster.admin("group", "describe", "reports")
+    assert (group["total_lag"], group["min_lag"], group["max_lag"]) == (None, 0, 120)
 
 
 @contextlib.contextmanager

@@ -55,8 +55,9 @@ declare_metrics! {
         offsets: Gauges = per_group_and_topic("sakia_group_lag_offsets"),
         /// The age of the oldest record of the topic that the group has not committed, by the record's timestamp.
         age: Gauges = per_group_and_topic("sakia_group_lag_seconds").unit(Unit::Thousandth),
-        /// Offsets in the topic's partitions in which the group has committed nothing. They are not part of
-        /// `sakia_group_lag_offsets`, because `auto.offset.reset` decides whether the group will consume them.
+        /// Offsets in the topic's partitions in which the group has committed nothing, or an offset beyond the end.
+        /// They are not part of `sakia_group_lag_offsets`, because `auto.offset.reset` decides whether the group will
+        /// consume them.
         uncommitted: Gauges = per_group_and_topic("sakia_group_lag_uncommitted_offsets"),
         /// Offsets by which the group has advanced per second in the last 30 seconds, by its commits.
         consume_rate: Gauges = per_group_and_topic("sakia_group_lag_consumed_offsets_per_second").unit(Unit::Thousandth),
@@ -113,6 +114,8 @@ struct Sample {
     is_age_known: bool,
     /// Whether retention has deleted the record at the position.
     is_deleted: bool,
+    /// The number of offsets in the log if the position is beyond its end, and otherwise 0.
+    out_of_range: i64,
 }
 
 impl Sample {
@@ -145,7 +148,9 @@ impl Sample {
             (described.lag_ms, true)
         };
         let age_ms = since_append_ms.map_or(age_ms, |limit| age_ms.min(limit));
-        Self { lag: Lag { age_ms, offsets }, is_age_known, is_deleted: committed < described.log_start_offset }
+        let is_deleted = committed < described.log_start_offset;
+        let out_of_range = if committed > described.high_watermark { offsets_behind(0, described) } else { 0 };
+        Self { lag: Lag { age_ms, offsets }, is_age_known, is_deleted, out_of_range }
     }
 }
 
@@ -350,8 +355,9 @@ impl GroupLagMonitor {
             } else {
                 Some(0)
             };
-            let mut samples = offsets.positions(topic_id).filter_map(|position| self.samples.get(&position));
-            let lacks_age = samples.any(|sample| !sample.is_age_known && sample.lag.offsets > UNDATED_OFFSETS_MAX);
+            let samples = || offsets.positions(topic_id).filter_map(|position| self.samples.get(&position));
+            let uncommitted = uncommitted.map(|sum| samples().fold(sum, |sum, it| sum.saturating_add(it.out_of_range)));
+            let lacks_age = samples().any(|sample| !sample.is_age_known && sample.lag.offsets > UNDATED_OFFSETS_MAX);
             worst.extend(total.map(|lag| (lag, lag.age_ms > 0 || !lacks_age, uncommitted, offsets.labels())));
             if worst.len() > LAG_SERIES_MAX {
                 worst.pop_first();
@@ -460,6 +466,11 @@ mod tests {
     fn only_offsets_that_are_in_the_log_count() {
         let lags = [0, 70, 100, i64::MAX].map(|committed| next(Sample::default(), committed, -1).lag);
         assert_eq!(lags, [60, 30, 0, 0].map(|offsets| Lag { age_ms: 0, offsets }));
+    }
+
+    #[test]
+    fn whole_log_may_be_waiting_for_an_offset_beyond_its_end() {
+        assert_eq!([70, 100, 101].map(|committed| next(Sample::default(), committed, -1).out_of_range), [0, 0, 60]);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The committed offsets of groups, and their lag in records and in time.
 //!
 //! A group's lag in a partition without a committed offset is unknown, because `auto.offset.reset` decides where its
-//! consumers begin. The offsets of such partitions are counted separately, and make the lag a range.
+//! consumers begin. The same holds for an offset beyond the end of the log. The offsets of such partitions are counted
+//! separately, and make the lag a range.
 //!
 //! [`GroupReport`] explains the lag of one group, with the rates and the throttling in its [`Activity`].
 
@@ -34,7 +35,7 @@ const OFFSETS_PER_REQUEST: usize = 2_000;
 pub struct Lag {
     /// The number of offsets after the committed ones.
     pub records: Total,
-    /// The number of offsets in the partitions without a committed offset.
+    /// The number of offsets in the partitions without a valid committed offset.
     pub uncommitted: Total,
     /// The age of the oldest record that has not been consumed.
     pub millis: Total,
@@ -293,7 +294,11 @@ impl OffsetLags {
         let Some(&offset) = offsets.partitions.get(&index) else {
             return Lag::without_commits(Total::from_iter([log.map(LogBounds::len)]));
         };
-        let records = offsets.share_lags.get(&index).copied().or(log.map(|log| lag(offset, log.end)));
+        let share_lag = offsets.share_lags.get(&index).copied();
+        if let Some(log) = log.filter(|log| offset > log.end && share_lag.is_none()) {
+            return Lag::without_commits(Total::from_iter([Some(log.len())]));
+        }
+        let records = share_lag.or(log.map(|log| lag(offset, log.end)));
         let age = self.0.get(&offsets.topic.name).and_then(|logs| logs.ages.get(&(index, offset)));
         let millis = age.copied().unwrap_or(Total::from_iter([records.filter(|records| *records == 0)]));
         Lag { records: Total::from_iter([records]), uncommitted: Total::default(), millis }

@@ -71,7 +71,7 @@ impl TopicLag<'_> {
             (Trend::KeepingPace, _) => "keeps pace".to_owned(),
             (Trend::FallingBehind, _) => "falls behind".to_owned(),
             (Trend::Stopped, _) => "does not advance".to_owned(),
-            _ if self.lag.uncommitted.value > Some(0) => "partitions lack a committed offset".to_owned(),
+            _ if self.lag.uncommitted.value > Some(0) => "partitions lack a valid committed offset".to_owned(),
             _ => "rates unknown".to_owned(),
         };
         match self.throttled_ratio {

@@ -29,8 +29,8 @@ fn texts(lag: Lag) -> [String; 2] {
 
 #[test]
 fn lag_is_the_sum_of_the_records_and_the_largest_age() {
-    let group = offsets(&[(0, 5), (1, 7), (2, 99)]);
-    let queries = lag_queries([&group, &offsets(&[(0, 5), (1, 8), (2, 99)])]);
+    let group = offsets(&[(0, 5), (1, 7), (2, 10)]);
+    let queries = lag_queries([&group, &offsets(&[(0, 5), (1, 8), (2, 10)])]);
     assert_eq!(Vec::from_iter(queries.iter().map(|query| query.request.offsets.len())), [3, 1]);
     let lags = describe(&[&group], [Some(10); 3]);
     assert_eq!(texts(lags.of_topic(&group)), ["8", "95 ms"]);
@@ -44,6 +44,7 @@ fn lag_is_never_zero_while_records_may_be_waiting() {
         (&[(0, 10), (1, 10)][..], [Some(10), Some(10), Some(827)], ["0 to 827", "unknown"], None),
         (&[(0, 10), (1, 10)], [Some(10), Some(10), Some(0)], ["0", "0 s"], Some(0)),
         (&[(0, 10), (1, 10)], [Some(10), Some(10), None], ["unknown", "unknown"], None),
+        (&[(0, 10), (1, 10), (2, 9999)], [Some(10), Some(10), Some(120)], ["0 to 120", "unknown"], None),
         (&[(0, 4)], [Some(10), Some(3), Some(20)], ["6 to 29", "≥ 96 ms"], None),
         (&[(0, 5), (1, 10), (2, 0)], [Some(10), Some(10), None], ["≥ 5", "≥ 95 ms"], None),
         (&[], [Some(1), Some(2), Some(3)], ["0 to 6", "unknown"], None),

@@ -157,7 +157,7 @@ fn lag_text(report: &GroupReport<'_>) -> String {
         row([&it.topic, &lag, &age, &produced, &consumed, &it.explanation()])
     });
     let note = if report.total.uncommitted.value > Some(0) {
-        ", because partitions without a committed offset have records"
+        ", because partitions without a valid committed offset have records"
     } else {
         ""
     };

@@ -24,7 +24,8 @@ const POINTS_MAX: usize = 500_000;
 /// The age of the point with which the list of groups compares the lag.
 const TREND_PERIOD: Duration = Duration::from_mins(5);
 
-const EMPTY: &str = "This is not known yet, or the group has offsets in a topic that you may not describe.";
+const EMPTY: &str = "This is not known yet, a partition lacks a valid committed offset, or the group has offsets in a \
+                     topic that you may not describe.";
 
 /// The history of each group. It outlasts the group by up to an hour, because its coordinator may only be down.
 #[derive(Default)]
