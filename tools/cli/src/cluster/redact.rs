@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use aho_corasick::AhoCorasick;
 use regex_lite::Regex;
 use serde_json::Value;
 
@@ -30,7 +31,7 @@ const SECRET_NAME: &str = concat!(
     r"|(?:access|account|api|auth|customer|encryption|keystore|private|sas|shared|signing)[._-]?key(?:[._-]?id)?)"
 );
 
-/// The kind of secret, lowercase words of which a matching line contains one, and the pattern. The first group of a
+/// The kind of secret, words of which a matching line contains one in any case, and the pattern. The first group of a
 /// pattern is kept, and `NAME` stands for [`SECRET_NAME`].
 const RULES: [(&str, &[&str], &str); 8] = [
     ("jaas", &["loginmodule"], r"(LoginModule\s+(?:required|requisite|sufficient|optional)\s+)\S.*"),
@@ -66,7 +67,7 @@ const RULES: [(&str, &[&str], &str); 8] = [
 pub(crate) type Redactions = BTreeMap<&'static str, usize>;
 
 pub(crate) struct Redactor {
-    rules: Vec<(&'static str, &'static [&'static str], Regex)>,
+    rules: Vec<(&'static str, AhoCorasick, Regex)>,
     secret_name: Regex,
     jaas_secret: Regex,
     url_secret: Regex,
@@ -79,8 +80,11 @@ impl Redactor {
         let compile = |pattern: &str| {
             Regex::new(&format!("(?i){}", pattern.replace("NAME", SECRET_NAME))).expect("the pattern is valid")
         };
+        let any_of = |words: &[&str]| {
+            AhoCorasick::builder().ascii_case_insensitive(true).build(words).expect("the words are few")
+        };
         Self {
-            rules: RULES.iter().map(|(kind, words, pattern)| (*kind, *words, compile(pattern))).collect(),
+            rules: RULES.iter().map(|(kind, words, pattern)| (*kind, any_of(words), compile(pattern))).collect(),
             secret_name: compile("NAME$"),
             jaas_secret: compile(r#"(?:NAME|\buser_[^\s=]+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'([^']*)'|([^\s;&]+))"#),
             url_secret: compile(r"://[^\s:@]*:(\S+)@"),
@@ -129,12 +133,11 @@ impl Redactor {
     }
 
     fn redact_line<'a>(&self, line: &'a str, redacted: &mut Redactions) -> Cow<'a, str> {
-        let lowercase = line.to_ascii_lowercase();
         let mut line = Cow::Borrowed(line);
         // The patterns come first, because a known secret can be part of a name that they look for.
         for (kind, words, pattern) in &self.rules {
             // Searching for the words is much faster than matching the pattern.
-            if words.iter().any(|word| lowercase.contains(word)) && pattern.is_match(&line) {
+            if words.is_match(line.as_ref()) && pattern.is_match(&line) {
                 *redacted.entry(*kind).or_default() += 1;
                 line = pattern.replace_all(&line, format!("${{1}}{REDACTED}${{2}}")).into_owned().into();
             }

@@ -59,14 +59,15 @@ impl Archive {
         let file = OpenOptions::new().write(true).create_new(true).mode(MODE).open(path).map_err(|error| {
             CliError::invalid(format!("cannot create {}: {error}; choose another file with --output", path.display()))
         })?;
-        let builder = Ok(tar::Builder::new(GzEncoder::new(file, Compression::default())));
+        let builder = Ok(tar::Builder::new(GzEncoder::new(file, Compression::fast())));
         Ok(Self { path: path.to_owned(), dir, builder, redactor, manifest: Manifest::default(), progress })
     }
 
     pub(super) fn add_json(&mut self, name: &str, value: Result<Value, CliError>) {
         self.add(name, value, |redactor, mut value, redacted| {
             redactor.redact_json(&mut value, redacted);
-            format!("{value:#}\n")
+            // This is much faster than `Display` for the megabytes of a large cluster.
+            serde_json::to_string_pretty(&value).expect("a value can be represented in JSON") + "\n"
         });
     }
 
