@@ -1,8 +1,11 @@
 //! `sakia bench sweep --calibrate`: measures the CPU time of the parts of a workload.
 //!
-//! Two brokers share the CPUs that the load generator leaves. Each load saturates them, because a busy broker handles
-//! more at once and so needs less time per batch. The loads differ by one part: a follower, a consumer, smaller requests
-//! or TLS. The cost of that part is the difference. All loads are repeated in rounds, and their medians count.
+//! Three brokers share the CPUs that the load generator leaves. Each load saturates them, because a busy broker handles
+//! more at once and so needs less time per batch. The loads differ by one part: two followers, a consumer, smaller
+//! requests or TLS. The cost of that part is the difference. All loads are repeated in rounds, and their medians count.
+//!
+//! A difference is much noisier than a load. The parts therefore add up to the load with three replicas and a consumer,
+//! which is closest to most workloads, and the noise only moves cost from one part to another.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +19,7 @@ use sakia_client::{Bootstrap, metrics};
 
 use super::broker::{Bucket, ClusterSpec, LocalCluster};
 use super::plan::{self, CpuDivision};
-use super::profile::{BATCHES_PER_REQUEST, BatchCost, Curve, FORMAT_VERSION, HostProfile};
+use super::profile::{BATCHES_PER_REQUEST, BatchCost, Curve, FOLLOWERS, FORMAT_VERSION, HostProfile};
 use super::{Host, SweepArgs, scratch};
 use crate::cli::progress::Progress;
 use crate::cli::{Print, check_writable};
@@ -28,7 +31,7 @@ use crate::settings::{self, KEYS, Section};
 use crate::units::exact_duration;
 use crate::workload::{Acks, ConsumerSpec, KeyDistribution, Workload};
 
-const BROKERS: usize = 2;
+const BROKERS: usize = 1 + FOLLOWERS as usize;
 const ROUNDS: u32 = 3;
 
 /// The sizes before compression.
@@ -55,7 +58,7 @@ enum Parts {
     Consumer,
     /// Like `Consumer`, with TLS.
     Tls,
-    /// Like `Leader`, with one batch in each request.
+    /// Like `Consumer`, with one batch in each request.
     SmallRequests,
 }
 
@@ -82,7 +85,11 @@ impl Load {
     }
 
     fn replicas(self) -> u16 {
-        if matches!(self.parts, Parts::Leader | Parts::SmallRequests) { 1 } else { 2 }
+        if self.parts == Parts::Leader { 1 } else { 1 + FOLLOWERS }
+    }
+
+    fn has_consumer(self) -> bool {
+        self.parts >= Parts::Consumer
     }
 
     /// Returns `base` with the partitions, batches and parts of this load.
@@ -99,7 +106,7 @@ impl Load {
         let batches = if self.parts == Parts::SmallRequests { 1 } else { BATCHES_PER_REQUEST };
         producer.batches_per_request = batches.try_into().ok();
         let consumer = ConsumerSpec { consumers: base.threads, ..settings::default_consumer() };
-        workload.consumer = matches!(self.parts, Parts::Consumer | Parts::Tls).then_some(consumer);
+        workload.consumer = self.has_consumer().then_some(consumer);
         workload
     }
 }
@@ -270,11 +277,13 @@ fn fit(
         batches: BATCH_BYTES.map(|batch_bytes| {
             let [leader, replicated, consumed] =
                 [Parts::Leader, Parts::Follower, Parts::Consumer].map(|parts| seconds(partitions, batch_bytes, parts));
+            let replicated = replicated.min(consumed);
+            let leader = leader.min(replicated);
             BatchCost {
                 bytes: median(Load { partitions, batch_bytes, parts: Parts::Leader }, |it| it.bytes / it.batches),
                 leader,
-                follower: (replicated - leader).max(0.0),
-                consumer: (consumed - replicated).max(0.0),
+                follower: (replicated - leader) / f64::from(FOLLOWERS),
+                consumer: consumed - replicated,
             }
         }),
     });
@@ -282,8 +291,8 @@ fn fit(
         (seconds(partitions[0], batch_bytes, with) - seconds(partitions[0], batch_bytes, without)).max(0.0)
     };
     let added_requests = 1.0 - f64::from(BATCHES_PER_REQUEST).recip();
-    // The leader receives each byte and sends it twice, and the follower receives it.
-    let encrypted_bytes = 4.0 * curves[0].batches[2].bytes;
+    // The leader receives each byte and sends it to the consumer and to each follower, which receives it.
+    let encrypted_bytes = f64::from(2 + 2 * FOLLOWERS) * curves[0].batches[2].bytes;
     let written = |load: &Load| median(*load, |usage| usage.bytes / usage.seconds) * f64::from(load.replicas());
     HostProfile {
         format_version: FORMAT_VERSION,
@@ -291,7 +300,7 @@ fn fit(
         machine,
         records,
         curves,
-        request_seconds: added(BATCH_BYTES[0], Parts::SmallRequests, Parts::Leader) / added_requests,
+        request_seconds: added(BATCH_BYTES[0], Parts::SmallRequests, Parts::Consumer) / added_requests,
         tls_seconds_per_byte: added(BATCH_BYTES[2], Parts::Tls, Parts::Consumer) / encrypted_bytes,
         written_bytes_per_second: usages.keys().map(written).fold(0.0, f64::max),
     }
@@ -310,7 +319,7 @@ fn describe(profile: &HostProfile, path: &Path) -> String {
         }
     }
     text + &format!(
-        "\nA request takes {} µs, and TLS {} s per GB. The drives wrote up to {}.\n\
+        "\nA request takes {} µs, and TLS {} s per GB. The drives can write at least {}.\n\
          Wrote {path}. Size a cluster with: sakia cost model --host {path} --cluster-rate RATE\n",
         format::number(profile.request_seconds * 1e6),
         format::number(profile.tls_seconds_per_byte * 1e9),
@@ -328,8 +337,9 @@ mod tests {
     fn seconds(shape: Shape, followers: f64, consumers: f64) -> f64 {
         let bytes = shape.batch_bytes;
         let tls = if shape.has_tls { 5e-10 * bytes * (1.0 + 2.0 * followers + consumers) } else { 0.0 };
-        let parts = 2e-6 + 1e-9 * bytes + followers * (3e-6 + 2e-9 * bytes) + consumers * (1e-6 + 4e-10 * bytes);
-        parts * if shape.partitions_per_cpu > 12.0 { 2.0 } else { 1.0 } + 8e-6 / shape.batches_per_request + tls
+        let parts =
+            (1.0 + 1.5 * followers + 0.5 * consumers) * (2e-6 + 1e-9 * bytes + 8e-6 / shape.batches_per_request);
+        parts * if shape.partitions_per_cpu > 12.0 { 2.0 } else { 1.0 } + tls
     }
 
     #[test]
@@ -341,7 +351,7 @@ mod tests {
                 partitions_per_cpu: load.partitions as f64,
                 has_tls: load.parts == Parts::Tls,
             };
-            let consumers = u8::from(matches!(load.parts, Parts::Consumer | Parts::Tls)).into();
+            let consumers = u8::from(load.has_consumer()).into();
             let cpu_seconds = seconds(shape, f64::from(load.replicas() - 1), consumers);
             let usage = Usage { seconds: 1.0, cpu_seconds, bytes: shape.batch_bytes, batches: 1.0 };
             (load, vec![usage, Usage { cpu_seconds: 9.0, ..usage }, usage])
@@ -351,14 +361,35 @@ mod tests {
         let json = serde_json::to_string(&fit(&usages, [12, 384], String::new(), machine, BTreeMap::new())).unwrap();
         let profile = HostProfile::parse(&json).unwrap();
         for (batch_bytes, batches_per_request, partitions_per_cpu, has_tls) in
-            [(4e3, 1.0, 6.0, false), (1e5, 8.0, 384.0, true), (1e6, 1.0, 12.0, true)]
+            [(4e3, 1.0, 6.0, false), (1e5, 2.0, 384.0, true), (1e6, 1.0, 12.0, true)]
         {
             let shape = Shape { batch_bytes, batches_per_request, partitions_per_cpu, has_tls };
             let costs = profile.costs(shape);
             let predicted = (costs.leader + 2.0 * costs.follower + 3.0 * costs.consumer) * batch_bytes;
             assert!((predicted / seconds(shape, 2.0, 3.0) - 1.0).abs() < 0.01, "{shape:?}");
         }
+        let costs = |batches_per_request| {
+            profile.costs(Shape { batch_bytes: 1e3, batches_per_request, partitions_per_cpu: 12.0, has_tls: false })
+        };
+        assert_eq!(costs(64.0), costs(4.0));
         assert!(HostProfile::parse(&json.replace("\"cpus\":1", "\"cpus\":0")).is_err());
+    }
+
+    #[test]
+    fn parts_add_up_to_the_whole_load_if_noise_reverses_their_order() {
+        let usage = |load: Load| {
+            let cpu_seconds = match load.parts {
+                Parts::Leader => 9.0,
+                Parts::Follower => 8.0,
+                _ => 7.0,
+            };
+            (load, vec![Usage { seconds: 1.0, cpu_seconds, bytes: load.batch_bytes as f64, batches: 1.0 }])
+        };
+        let usages = Load::all([12, 384]).into_iter().map(usage).collect();
+        let machine = MachineInfo { cpus: 1, ..MachineInfo::default() };
+        let BatchCost { leader, follower, consumer, .. } =
+            fit(&usages, [12, 384], String::new(), machine, BTreeMap::new()).curves[0].batches[0];
+        assert_eq!([leader, follower, consumer], [7.0, 0.0, 0.0]);
     }
 
     #[test]

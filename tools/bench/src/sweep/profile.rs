@@ -16,6 +16,9 @@ pub(super) const FORMAT_VERSION: u32 = 1;
 /// The batches in a produce request of the loads that measure a [`BatchCost`].
 pub(super) const BATCHES_PER_REQUEST: u32 = 4;
 
+/// The followers in the loads that have any.
+pub(super) const FOLLOWERS: u16 = 2;
+
 /// The result of `sakia bench sweep --calibrate`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct HostProfile {
@@ -28,7 +31,7 @@ pub struct HostProfile {
     pub records: BTreeMap<String, String>,
     /// The costs with few partitions, and with many.
     pub(super) curves: [Curve; 2],
-    /// The CPU seconds of a produce request, apart from its batches.
+    /// The CPU seconds of a produce request and of the fetches that it causes, apart from its batches.
     pub(super) request_seconds: f64,
     /// The CPU seconds that TLS adds to a byte that a broker receives or sends.
     pub(super) tls_seconds_per_byte: f64,
@@ -114,19 +117,28 @@ impl HostProfile {
     pub fn costs(&self, shape: Shape) -> CpuCosts {
         let [few, many] = self.curves.each_ref().map(|curve| curve.partitions_per_cpu);
         let weight = (shape.partitions_per_cpu / few).log(many / few).clamp(0.0, 1.0);
-        let per_batch = |role: fn(&BatchCost) -> f64| {
-            let [few, many] = self.curves.each_ref().map(|curve| curve.seconds(shape.batch_bytes, role));
-            few + (many - few) * weight
+        // Larger requests than those of the calibration go to more partitions, and are not assumed to save anything.
+        let added_requests = (f64::from(BATCHES_PER_REQUEST) / shape.batches_per_request - 1.0).max(0.0);
+        let per_byte = |role: fn(&BatchCost) -> f64| {
+            let [few, many] = self.curves.each_ref().map(|curve| {
+                curve.seconds(shape.batch_bytes, role) + added_requests * self.request_share() * role(&curve.batches[0])
+            });
+            (few + (many - few) * weight) / shape.batch_bytes
         };
-        let measured = per_batch(|batch| batch.leader);
-        // Noise in the cost of a request must not consume that of the batch.
-        let alone = (measured - self.request_seconds / f64::from(BATCHES_PER_REQUEST)).max(measured / 4.0);
         let tls = if shape.has_tls { self.tls_seconds_per_byte } else { 0.0 };
         CpuCosts {
-            leader: (alone + self.request_seconds / shape.batches_per_request) / shape.batch_bytes + tls,
-            follower: per_batch(|batch| batch.follower) / shape.batch_bytes + 2.0 * tls,
-            consumer: per_batch(|batch| batch.consumer) / shape.batch_bytes + tls,
+            leader: per_byte(|batch| batch.leader) + tls,
+            follower: per_byte(|batch| batch.follower) + 2.0 * tls,
+            consumer: per_byte(|batch| batch.consumer) + tls,
         }
+    }
+
+    /// Returns the share of the smallest batch's cost that is due to its request. Each request also causes fetches by
+    /// the followers and the consumers, so the share applies to every role.
+    fn request_share(&self) -> f64 {
+        let BatchCost { leader, follower, consumer, .. } = self.curves[0].batches[0];
+        let batch_seconds = leader + f64::from(FOLLOWERS) * follower + consumer;
+        self.request_seconds / f64::from(BATCHES_PER_REQUEST) / batch_seconds
     }
 }
 

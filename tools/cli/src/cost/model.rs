@@ -76,7 +76,7 @@ struct WorkloadArgs {
 #[derive(Args)]
 #[command(next_help_heading = "Clients")]
 struct ClientArgs {
-    /// Zones over which the producers and the consumers are spread evenly
+    /// Zones over which the brokers, the producers and the consumers are spread evenly
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..))]
     zones: u32,
     /// Producers write only to leaders in their own zone (KIP-1123), which needs records without keys
@@ -142,7 +142,13 @@ fn positive(text: &str) -> Result<f64, String> {
 }
 
 impl WorkloadArgs {
-    fn workload(&self, store: StoreProfile) -> Result<Workload, CliError> {
+    fn workload(&self, zones: u32, store: StoreProfile) -> Result<Workload, CliError> {
+        if zones == 1 && self.followers > 0 {
+            return Err(CliError::invalid(format!(
+                "with --zones 1, no follower is in another zone; use --followers 0 --same-zone-followers {}",
+                self.followers + self.same_zone_followers
+            )));
+        }
         let followers = self.followers + self.same_zone_followers;
         let follower_brokers = self.follower_brokers.unwrap_or(followers);
         if followers == 0 {
@@ -192,7 +198,7 @@ impl ModelArgs {
 
     /// Returns the workload and the machine of the broker that the options describe, or of one broker of `cluster`.
     fn broker(&self, cluster: Option<&Cluster>, prices: &Prices) -> Result<(Workload, BrokerMachine), CliError> {
-        let mut workload = self.workload.workload(StoreProfile::for_prices(prices))?;
+        let mut workload = self.workload.workload(self.clients.zones, StoreProfile::for_prices(prices))?;
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = self.machine;
         let mut machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
         if let Some(cluster) = cluster {
@@ -432,7 +438,7 @@ mod tests {
     fn setting_is_named_only_if_it_lowers_an_amount() {
         let matches = ModelArgs::augment_args(Command::new("model")).get_matches_from(["model"]);
         let args = ModelArgs::from_arg_matches(&matches).unwrap();
-        let workload = args.workload.workload(StoreProfile::S3_EXPRESS).unwrap();
+        let workload = args.workload.workload(3, StoreProfile::S3_EXPRESS).unwrap();
         let remedies = |zones, rack_aware_producers| {
             let clients = Clients { zones, rack_aware_producers, consumer_groups: 1, rack_aware_consumers: false };
             client_remedies(clients, &workload, &KIP_PRICES)
@@ -440,6 +446,17 @@ mod tests {
         assert!(remedies(3, false)[0].contains("partitioner.rack.aware=true"));
         assert!(remedies(3, true)[0].starts_with("Consumers with client.rack"));
         assert!(remedies(1, false).is_empty());
+    }
+
+    #[test]
+    fn one_zone_has_no_replication_across_zones() {
+        let workload = |options: &[&str]| {
+            let matches =
+                ModelArgs::augment_args(Command::new("model")).get_matches_from([&["model"], options].concat());
+            ModelArgs::from_arg_matches(&matches).unwrap().workload.workload(1, StoreProfile::S3_EXPRESS)
+        };
+        assert!(workload(&["--followers=2"]).is_err_and(|error| error.to_string().contains("--same-zone-followers 2")));
+        assert_eq!(workload(&["--followers=0", "--same-zone-followers=2"]).unwrap().cross_zone_followers, 0);
     }
 
     #[test]

@@ -19,6 +19,9 @@ pub(super) const UTILIZATION_MAX: f64 = 0.75;
 /// The log tails in memory must hold the writes of this time, so that followers and consumers do not read the drives.
 const TAIL_SECONDS: f64 = 10.0;
 
+/// The memory of a replica beside its tail. A broker with 20,000 idle replicas takes 300 MB more than one without.
+const REPLICA_BYTES: f64 = 16.0 * 1024.0;
+
 pub(super) const BROKERS_MAX: u32 = 3000;
 
 /// The workload of a whole cluster.
@@ -117,9 +120,11 @@ impl Cluster {
                 led * load.cpu_seconds(host.costs(load.shape(live * shards)), (stored / led - 1.0).max(0.0))
             });
             let tail_share = config.memory.tail_bytes as f64 / memory_bytes;
+            let replicas = f64::from(load.partitions) * f64::from(load.replicas) / f64::from(brokers);
+            let memory = stored * TAIL_SECONDS / tail_share + replicas * REPLICA_BYTES;
             let usage = [
                 (Resource::Cpu, cpus, shards),
-                (Resource::Memory, stored * TAIL_SECONDS / tail_share, memory_bytes),
+                (Resource::Memory, memory, memory_bytes),
                 (Resource::NetworkIn, highest(&|led, _| led.max(stored)), network),
                 (Resource::NetworkOut, highest(&|led, _| load.sent(led, stored)), network),
                 (
@@ -144,6 +149,8 @@ impl Cluster {
 }
 
 /// Returns the highest rate if all replicas ran on the measured CPUs and drives, and what limits it.
+///
+/// The calibration shows only a rate that the drives can reach. It counts record bytes, without the journal's copy.
 pub(super) fn highest_measured_rate(load: &ClusterLoad, host: &HostProfile) -> (f64, Resource) {
     let cpus = host.machine.cpus as f64;
     let by_cpu = cpus / load.cpu_seconds(host.costs(load.shape(cpus)), f64::from(load.replicas - 1));

@@ -33,7 +33,7 @@ pub(super) struct SizingArgs {
     pub(super) cluster_rate: Option<u64>,
     /// Partitions of the whole cluster that receive records
     #[arg(long, value_name = "N", default_value = "120", requires = "host")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(super) cluster_partitions: u32,
     /// Batches in a produce request, each of --request-bytes
     #[arg(long, value_name = "N", default_value = "1", requires = "host")]
@@ -65,6 +65,15 @@ impl Sizing {
         instance: Option<&str>,
         bill: impl Fn(&Cluster) -> Result<f64, CliError>,
     ) -> Result<Self, CliError> {
+        // One shard leads a partition, so no number of brokers helps if that takes more than a CPU.
+        let shape = load.shape(load.partitions.into());
+        let partitions_min =
+            (load.bytes_per_second * load.cpu_seconds(host.costs(shape), 0.0) / UTILIZATION_MAX).ceil();
+        if partitions_min > load.partitions.into() {
+            return Err(CliError::invalid(format!(
+                "one shard leads each partition, so this rate needs --cluster-partitions of at least {partitions_min}"
+            )));
+        }
         let mut clusters = Vec::new();
         for instance in INSTANCES {
             if let Some(cluster) = Cluster::fit(&load, instance, &host)? {
@@ -98,7 +107,7 @@ impl Sizing {
                  limited by {}.",
                 host.machine,
                 format::byte_rate(rate),
-                name(limit),
+                if limit == Resource::Cpu { "CPU" } else { "the highest write rate that was measured" },
             ),
             "Anything larger is extrapolated: it assumes CPUs of the same speed, an even load, and that more shards and \
              brokers do not slow each other. Calibrate on the instance type, and benchmark the cluster."
@@ -110,15 +119,10 @@ impl Sizing {
                 "Each shard has more partitions than in the calibration, so it may need more CPU time.".to_owned(),
             );
         }
-        let cpus_per_partition =
-            load.bytes_per_second / f64::from(load.partitions) * load.cpu_seconds(host.costs(load.shape(shards)), 0.0);
-        if cpus_per_partition > UTILIZATION_MAX || load.partitions < cluster.brokers {
-            let needed =
-                (cpus_per_partition * f64::from(load.partitions) / UTILIZATION_MAX).max(cluster.brokers.into());
-            notes.push(format!(
-                "The partitions are too few to use this cluster, because each is led by one shard. Use at least {}.",
-                format::count(needed.ceil())
-            ));
+        if cluster.brokers > load.partitions {
+            let brokers = cluster.brokers;
+            notes
+                .push(format!("The partitions are too few to spread evenly over the brokers. Use at least {brokers}."));
         }
         notes
     }
@@ -167,7 +171,8 @@ impl Sizing {
         let outage = if self.load.zones > 1 { "one zone" } else { "one broker" };
         let intro = format!(
             "These clusters carry {} with {} in {}. With {outage} down, they use at most {} of any resource. The shards \
-             and drives are those of each broker, and three small controllers come on top. Prices: {SOURCE}.",
+             and drives are those of each broker. The total has the cheaper of direct replication and the remote WAL. \
+             Three small controllers and tiered storage come on top. Prices: {SOURCE}.",
             format::byte_rate(self.load.bytes_per_second),
             quantity(self.load.replicas, "replica"),
             quantity(self.load.zones, "zone"),

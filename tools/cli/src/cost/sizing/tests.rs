@@ -55,6 +55,7 @@ fn each_part_of_the_workload_can_run_out_first() {
     assert_eq!(on_slow_drives(LOAD), Resource::DriveWrites);
     assert_eq!(fit(ClusterLoad { batch_bytes: 500.0, ..LOAD }).1, Resource::Cpu);
     assert_eq!(fit(ClusterLoad { bytes_per_second: 1e3, ..LOAD }).0, 3);
+    assert_eq!(fit(ClusterLoad { bytes_per_second: 1e3, partitions: 200_000, ..LOAD }), (3, Resource::Memory));
     assert_eq!(fit(ClusterLoad { bytes_per_second: 1e3, replicas: 2, zones: 1, ..LOAD }).0, 2);
 }
 
@@ -67,11 +68,19 @@ fn highest_rate_on_the_measured_host_counts_every_replica_and_tls() {
 
 #[test]
 fn cheapest_cluster_is_chosen_and_its_limits_are_named() {
-    let sizing = size(ClusterLoad { partitions: 1, retention_seconds: 86_400.0, ..LOAD }, None).unwrap();
+    let sizing = size(ClusterLoad { partitions: 2, retention_seconds: 86_400.0, ..LOAD }, None).unwrap();
     assert!(sizing.chosen().instance.name.starts_with("i3en") && sizing.clusters.len() == INSTANCES.len());
     let text = sizing.to_text().split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(text.contains("is extrapolated") && text.contains("partitions are too few"), "{text}");
-    assert!(size(ClusterLoad { bytes_per_second: 1e12, retention_seconds: 1e9, ..LOAD }, None).is_err());
+    assert!(size(ClusterLoad { retention_seconds: 1e9, ..LOAD }, None).is_err());
+}
+
+#[test]
+fn rate_that_the_leaders_of_the_partitions_cannot_take_is_rejected() {
+    // A leader and a consumer take 1 ns per byte, so a shard carries 750 MB/s.
+    let with_partitions = |partitions| size(ClusterLoad { bytes_per_second: 5e9, partitions, ..LOAD }, None);
+    assert!(with_partitions(6).is_err_and(|error| error.to_string().ends_with("at least 7")));
+    assert!(with_partitions(7).is_ok());
 }
 
 #[test]
