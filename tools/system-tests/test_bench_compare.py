@@ -75,7 +75,7 @@ def test_cpu_time_of_a_local_kafka_is_measured_and_a_cut_turn_is_named(cluster, 
     comparison, text = compare("produce", *clusters, *cut, "--turns=1", "--warmup-max=0s")
     kafka = comparison["clusters"][0]
     assert kafka["figures"]["cpu_seconds_per_gb"]["median"] > 0 and len(kafka["machines"]) == 1
-    assert "--max-bytes ended the run before its duration of 20s" in " ".join(text.split())
+    assert "--max-bytes ended the run within its duration of 20s" in " ".join(text.split())
 
 
 @pytest.mark.full

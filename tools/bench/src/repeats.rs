@@ -1,11 +1,15 @@
 //! Summarizes repeated runs of one workload on one system.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use sakia_admin::format;
 use serde::Serialize;
 
 use crate::result::RunResult;
+
+/// With fewer repeats, the ranges of two equal systems often do not overlap.
+pub(crate) const REPEATS_MIN: usize = 5;
 
 /// The median and the range of a figure.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
@@ -53,6 +57,12 @@ pub fn median_run<'a>(runs: impl IntoIterator<Item = &'a RunResult>) -> &'a RunR
     let mut runs = Vec::from_iter(runs);
     runs.sort_by(|first, second| rank(first).total_cmp(&rank(second)));
     runs[runs.len() / 2]
+}
+
+/// Returns the warnings without those that repeat an earlier one with other numbers.
+pub(crate) fn distinct_warnings(warnings: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    warnings.into_iter().filter(|warning| seen.insert(warning.replace(|it: char| it.is_ascii_digit(), ""))).collect()
 }
 
 /// Returns the items without repetitions, in the order of their first occurrences.

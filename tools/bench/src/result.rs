@@ -69,7 +69,7 @@ impl RunResult {
         match self.early_end {
             Some(EarlyEnd::Interrupted) => Some("The run was interrupted before its planned end.".to_owned()),
             Some(EarlyEnd::ByteLimit) if self.rate_steps.is_empty() => Some(format!(
-                "--max-bytes ended the run before its duration{planned}, so caches and buffers count for more in it."
+                "--max-bytes ended the run within its duration{planned}. Caches and buffers count for more in a short run."
             )),
             _ => None,
         }

@@ -1,13 +1,13 @@
 //! The result of a comparison, which `--json` prints, and its summary as text.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use sakia_admin::format::quantity;
 use serde::Serialize;
 
 use super::Turns;
 use crate::cli::summary::{entry, has_failed, verdict};
-use crate::repeats::{Spread, median_run};
+use crate::repeats::{REPEATS_MIN, Spread, distinct_warnings, median_run};
 use crate::report::measures::{self, Measure};
 use crate::result::{ClusterInfo, FORMAT_VERSION, RunResult};
 
@@ -109,6 +109,11 @@ impl Comparison {
         if self.clusters.iter().flat_map(|system| system.ratios.values()).any(|ratio| ratio.contains(1.0)) {
             entry(&mut text, "note", "A ratio whose range contains 1 shows no difference beyond the noise.");
         }
+        if self.clusters.iter().any(|system| system.turns < REPEATS_MIN) {
+            let note =
+                format!("With fewer than {REPEATS_MIN} turns, equal clusters often differ by more than the ranges.");
+            entry(&mut text, "note", &note);
+        }
         for System { name, warnings, .. } in &self.clusters {
             warnings.iter().for_each(|warning| entry(&mut text, "warning", &format!("{name}: {warning}")));
         }
@@ -132,8 +137,5 @@ fn warnings(turns: &[RunResult], base: Option<&RunResult>) -> Vec<String> {
         let failures = turn.verification.iter().filter(|verification| has_failed(verification));
         warnings.extend(failures.map(|verification| format!("--verify: {}.", verdict(verification))));
     }
-    // The turns repeat their warnings with other numbers.
-    let mut seen = BTreeSet::new();
-    warnings.retain(|warning| seen.insert(warning.replace(|it: char| it.is_ascii_digit(), "")));
-    warnings
+    distinct_warnings(warnings)
 }

@@ -66,6 +66,9 @@ pub(super) const OVERVIEW: &[Measure] =
 pub(super) const SUMMARY: &[Measure] =
     &[DURATION, THROUGHPUT, RECORD_RATE, PRODUCE_P50, PRODUCE_P99, PRODUCE_P999, E2E_P50, E2E_P99, BROKER_CPU, COST];
 
+/// The rows of a workload's table of ratios.
+pub(super) const RATIOS: &[Measure] = &[THROUGHPUT, PRODUCE_P50, PRODUCE_P99, E2E_P50, E2E_P99, BROKER_CPU];
+
 /// The rows of a workload's table of results.
 pub(super) const DETAILS: &[Measure] = &[
     DURATION,

@@ -10,7 +10,7 @@ use super::groups::{Group, all_runs};
 use super::measures;
 use super::tables::{self, Notice, RunName, Settings, Summary, Values};
 use crate::error::BenchError;
-use crate::repeats::distinct;
+use crate::repeats::{REPEATS_MIN, distinct};
 
 /// The variables of the template.
 #[derive(Serialize)]
@@ -34,6 +34,12 @@ struct Section {
     has_warmup: bool,
     has_pauses: bool,
     figures: Vec<Figure>,
+    /// The first run of the workload, to which the ratios are relative.
+    base: String,
+    ratios: Vec<Values>,
+    /// The smallest number of repeats of any run, and the number that makes the ranges reliable.
+    repeats: usize,
+    repeats_min: usize,
     details: Vec<Values>,
     settings: Settings,
 }
@@ -104,6 +110,10 @@ fn sections(groups: &[Group<'_>]) -> Vec<Section> {
                 has_warmup: runs.iter().any(|run| figures::warmup_seconds(run.result) > 0.0),
                 has_pauses: runs.iter().any(|run| !run.result.pauses.is_empty()),
                 figures: figures::workload(runs),
+                base: group.runs[0].system.clone(),
+                ratios: tables::ratios(runs, &group.runs[0]),
+                repeats: group.runs.iter().map(|run| run.repeats.len()).min().expect("no group is empty"),
+                repeats_min: REPEATS_MIN,
                 details: tables::details(runs),
                 settings: tables::settings(runs, groups),
             });

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::figures::warmup_seconds;
 use super::groups::{Group, Run, all_runs};
 use super::measures::{self, Measure};
-use crate::repeats::distinct;
+use crate::repeats::{distinct, distinct_warnings};
 use crate::result::{RunResult, Verification};
 use crate::units::to_f64;
 
@@ -57,6 +57,22 @@ pub(super) fn measure<'a>(measures: &[Measure], runs: impl Iterator<Item = &'a R
         Values::new(measure.name, measure.unit, texts.collect())
     };
     measures.iter().filter_map(values).collect()
+}
+
+/// Returns the figures of `runs` divided by those of `base`. It is empty unless all runs have repeats, because a ratio
+/// without a range does not show the noise.
+pub(super) fn ratios(runs: &[Run<'_>], base: &Run<'_>) -> Vec<Values> {
+    if runs.iter().chain([base]).any(|run| run.repeats.len() < 2) {
+        return Vec::new();
+    }
+    let values = |measure: &Measure| {
+        let ratio = |run: &Run<'_>| {
+            let ratio = measure.spread(&run.repeats)?.relative_to(measure.spread(&base.repeats)?)?;
+            (run.system != base.system).then(|| ratio.to_string())
+        };
+        Values::new(measure.name, measure.unit, runs.iter().map(ratio).collect())
+    };
+    measures::RATIOS.iter().filter_map(values).collect()
 }
 
 /// The table with one row per run.
@@ -197,7 +213,8 @@ pub(super) fn notices(groups: &[Group<'_>]) -> Vec<Notice> {
     for group in groups {
         for run in &group.runs {
             let failures = run.repeats.iter().filter_map(|result| failure(result)).map(|text| (true, text));
-            let warnings = run.repeats.iter().flat_map(|result| warnings(result)).map(|text| (false, text));
+            let warnings = distinct_warnings(run.repeats.iter().flat_map(|result| warnings(result)));
+            let warnings = warnings.into_iter().map(|text| (false, text));
             for (is_failure, text) in distinct(failures.chain(warnings)) {
                 match notices.iter_mut().find(|notice| notice.text == text) {
                     Some(notice) => notice.runs.push(group.full_name(run)),

@@ -103,13 +103,27 @@ fn repeats_have_a_median_and_a_range_but_other_settings_are_another_run() {
 }
 
 #[test]
+fn systems_with_repeats_have_ratios_and_one_notice_of_each_kind() {
+    let mut runs = full_runs(&["Kafka", "Kafka", "Sakia", "Sakia"]);
+    for (run, rate) in runs.iter_mut().zip([100e6, 200e6, 400e6, 800e6]) {
+        run.produce.as_mut().unwrap().bytes_per_second = rate;
+        run.warnings = vec![format!("The host was busy at {rate}.")];
+    }
+    let page = body(&runs);
+    assert!(page.contains("Ratios to Kafka") && page.contains("<td>4.00 (2.00–8.00)</td>"), "{page}");
+    assert!(page.contains("With fewer than 5 runs"));
+    assert_eq!(page.matches("The host was busy").count(), 2);
+    assert!(!body(&runs[1..3]).contains("Ratios to"));
+}
+
+#[test]
 fn run_that_the_byte_limit_has_cut_short_gets_a_notice() {
     let mut runs = full_runs(&["cut", "whole"]);
     runs[0].early_end = Some(EarlyEnd::ByteLimit);
     runs[0].rate_steps.clear();
     runs[0].settings.insert("duration".to_owned(), "8s".to_owned());
     let page = body(&runs);
-    assert!(page.contains("--max-bytes ended the run before its duration of 8s") && page.contains("Measured time"));
+    assert!(page.contains("--max-bytes ended the run within its duration of 8s") && page.contains("Measured time"));
 }
 
 #[test]

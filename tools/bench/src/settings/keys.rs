@@ -91,7 +91,8 @@ pub(crate) const KEYS: &[Key] = &[
         syntax: "SIZE",
         kind: ValueKind::Single,
         section: Section::Run,
-        help: "End the run after writing this much: a size, `unlimited`, or `auto` for a fifth of a broker's free disk",
+        help: "End the run within a second of writing this much: a size, `unlimited`, or `auto` for a fifth of a \
+               broker's free disk",
         set: |draft, text| parse_byte_limit(text).map(|limit| draft.workload.max_bytes = limit),
         get: |draft| match draft.workload.max_bytes {
             ByteLimit::Auto => Some("auto".to_owned()),
