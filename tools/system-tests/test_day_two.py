@@ -110,3 +110,8 @@ def test_user_with_one_topic_sees_that_the_controller_and_a_broker_are_down(sand
     browser.visit("/topics", unhealthy=1)
     assert [[row[0], *row[-3:]] for row in browser.rows()] == [["orders", "—", "—", "—"]]
     browser.screenshots("topics-without-controller")
+    connection = ("-b", cluster.address(1), "--command-config", cluster.admin_properties)
+    assert (
+        "may be out of date"
+        in run_binary("sakia", "topic", "describe", "orders", "--metadata-only", *connection).stderr
+    )

@@ -38,7 +38,7 @@ pub struct ClientsArgs {
     source: SourceArgs,
 }
 
-/// What one row of the report stands for.
+/// What the rows of the report are grouped by.
 #[derive(Clone, Copy)]
 enum Grouping {
     Reader,
@@ -171,8 +171,7 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
             to_text(&rows, if is_partial { "total (partial)" } else { "total" }, &total)
         };
         let notes: String = notes.iter().map(|note| printable(note) + "\n").collect();
-        let owners = owners.iter().map(|(key, charges)| (key.each_ref().map(String::as_str), *charges)).collect();
-        let owners = owners::table(&bill, ["group", "principal", "client", "topic"], owners, None);
+        let owners = owner_text(&bill, &owners, grouping);
         format!("{}{owners}\n{}\n{table}{notes}", readings.warning(), cross_zone_text(&cross_zone))
     })?;
     readings.outcome()?;
@@ -193,6 +192,21 @@ fn owner_rows(owners: &[OwnerCost], groups: &Groups, grouping: Grouping) -> Vec<
     let mut rows = Vec::from_iter(sums);
     rows.sort_by(|(_, one), (_, other)| other.total.per_month.total_cmp(&one.total.per_month));
     rows
+}
+
+/// Formats the owners, with only the columns that `grouping` fills.
+fn owner_text(bill: &Bill, rows: &[(RowKey, Charges)], grouping: Grouping) -> String {
+    let (title, column, unnamed) = match grouping {
+        Grouping::Group => ("group", 0, "(no group)"),
+        Grouping::Principal => ("principal", 1, "(no client)"),
+        Grouping::Reader => {
+            let rows = rows.iter().map(|(key, charges)| (key.each_ref().map(String::as_str), *charges));
+            return owners::table(bill, ["group", "principal", "client", "topic"], rows.collect(), None);
+        }
+    };
+    let rows =
+        rows.iter().map(|(key, charges)| ([if key[column].is_empty() { unnamed } else { &key[column] }], *charges));
+    owners::table(bill, [title], rows.collect(), None)
 }
 
 fn owner_json((key, charges): &(RowKey, Charges)) -> Value {

@@ -80,7 +80,13 @@ pub(super) fn run(args: &DescribeArgs) -> Result<(), CliError> {
     if topics.is_empty() && !errors.is_empty() {
         return CliError::combine(&errors);
     }
-    cluster.on_any_broker(|client| read_assignments(client, &mut topics))?;
+    let is_stale = cluster.on_any_broker(|client| {
+        read_assignments(client, &mut topics)?;
+        is_metadata_stale(client)
+    })?;
+    if is_stale {
+        eprintln!("warning: the broker reaches no controller, so leaders and in-sync replicas may be out of date");
+    }
     let states = (!args.metadata_only).then(|| fetch_states(&mut cluster, &topics));
     let value: Value = topics.iter().map(|topic| to_json(topic, states.as_ref())).collect();
     print(args.connection.output.format(), &value, || to_text(&topics, states.as_ref()))?;
@@ -140,6 +146,15 @@ fn read_assignments(client: &mut Client, topics: &mut [MetadataResponseTopic]) -
         if request.cursor.is_none() {
             return Ok(());
         }
+    }
+}
+
+/// Returns whether the broker's heartbeats fail. Only Sakia reports that.
+fn is_metadata_stale(client: &mut Client) -> Result<bool, ClientError> {
+    match client.describe_cluster() {
+        Ok(cluster) => Ok(cluster.is_heartbeat_failing),
+        Err(error) if error.is_connection_failure() => Err(error),
+        Err(_) => Ok(false),
     }
 }
 

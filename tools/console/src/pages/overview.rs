@@ -27,7 +27,7 @@ struct View {
     problems: Vec<Problem>,
     advice: Vec<Advice>,
     counts: Counts,
-    /// Whether the counts of partitions with problems may lack some, because nothing updates the metadata.
+    /// Whether the counts of partitions with problems may lack some, because the metadata may not show a failure yet.
     is_stale: bool,
     broker_count: usize,
     available_brokers: usize,
@@ -103,7 +103,9 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         problems: health.findings.iter().filter(|it| it.check.severity > Severity::Healthy).map(problem).collect(),
         advice,
         counts: topology.counts,
-        is_stale: health.has(checks::NO_CONTROLLER) || health.has(checks::NO_BROKER),
+        is_stale: health.has(checks::NO_CONTROLLER)
+            || health.has(checks::NO_BROKER)
+            || context.metadata().brokers.values().any(|broker| broker.is_unresponsive),
         broker_count: topology.brokers.len(),
         available_brokers: topology.available_brokers(),
         unlisted_brokers: topology.brokers.len().saturating_sub(BROKERS_MAX),
