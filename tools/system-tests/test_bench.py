@@ -300,7 +300,7 @@ def test_sweep_prints_the_finished_trials_and_cleans_up_after_ctrl_c(sandbox):
 
     def second_broker_has_data():
         process.assert_running()
-        return re.search(r"trial 1 of 6 .*: (≥ )?[\d.]+ .?B/s\n", process.log()) and list(drive.glob("*/data/*"))
+        return re.search(r"trial 1 of 6 .*: (≥ )?[\d.]+ .?B/s\n", process.log()) and list(drive.glob("*/data-1/*"))
 
     wait_for("the second trial", second_broker_has_data, 60)
     assert process.stop(signal.SIGINT, 60) == 0, process.log()
