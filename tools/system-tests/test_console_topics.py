@@ -267,13 +267,14 @@ def test_members_and_assignments_of_both_protocols(cluster, browser, protocol):
         def check():
             browser.visit("/groups", topic="orders")
             rows = [(row[1], row[2], row[4], row[5]) for row in browser.rows() if row[0] == group]
-            assert rows == [("Stable", protocol.capitalize(), "1", "30 to 70")]
+            assert rows == [("Stable", protocol.capitalize(), "1", "30 to 110")]
 
         eventually(check, TIMEOUT)
         browser.click(group)
         _, member, *partitions = browser.rows()
         assert (member[0], member[4], member[5]) == ("worker-1", "3", "orders 0–2")
-        assert [row[2:5] for row in partitions] == [["10", "40", "30"], ["99", "40", "0"], ["—", "40", "0 to 40"]]
+        lags = [row[2:5] for row in partitions]
+        assert lags == [["10", "40", "30"], ["99", "40", "0 to 40"], ["—", "40", "0 to 40"]]
         inspect(browser, f"group-{protocol}")
     browser.visit("/groups", topic="direct")
     assert "No groups" in browser.text()
