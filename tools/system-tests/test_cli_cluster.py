@@ -152,7 +152,7 @@ def test_health_and_bundle_finish_while_nodes_hang(sandbox):
         assert findings["unreachable_brokers"][0].startswith("broker 1")
 
         files = bundle(cluster, sandbox.path / "bundle.tar.gz", "--request-timeout", "2s")
-        assert failed_files(files) == {"quorum.json", "reassignments.json", "brokers/1", "controllers"}
+        assert failed_files(files) == {"quorum.json", "reassignments.json", "brokers/1", f"controllers/{CONTROLLER}"}
         assert "No controller" in files["health.txt"] and "brokers/2/configs.json" in files
 
         check = ("cluster", "health", "--request-timeout", "1s")
