@@ -9,7 +9,16 @@ use serde::Serialize;
 use crate::result::RunResult;
 
 /// With fewer repeats, the ranges of two equal systems often do not overlap.
-pub(crate) const REPEATS_MIN: usize = 5;
+const REPEATS_MIN: usize = 5;
+
+/// Explains how to read the ratios between systems that each have at least `repeats` runs.
+pub(crate) fn noise_note(repeats: usize) -> String {
+    let mut note = "A ratio whose range contains 1 shows no difference beyond the noise.".to_owned();
+    if repeats < REPEATS_MIN {
+        note += &format!(" With fewer than {REPEATS_MIN} runs, equal systems often differ by more than the ranges.");
+    }
+    note
+}
 
 /// The median and the range of a figure.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
@@ -33,10 +42,6 @@ impl Spread {
     pub fn relative_to(self, base: Self) -> Option<Self> {
         let ratio = Self { median: self.median / base.median, min: self.min / base.max, max: self.max / base.min };
         (base.min > 0.0).then_some(ratio)
-    }
-
-    pub fn contains(self, value: f64) -> bool {
-        (self.min..=self.max).contains(&value)
     }
 }
 
@@ -86,7 +91,7 @@ mod tests {
         let base = Spread::of([4.0, 1.0, 2.0, 2.0]).unwrap();
         let ratio = Spread::of([8.0, 2.0, 6.0]).unwrap().relative_to(base).unwrap();
         assert_eq!(ratio.to_string(), "3.00 (0.500–8.00)");
-        assert!(ratio.contains(1.0) && base.relative_to(Spread::of([0.0, 1.0]).unwrap()).is_none());
+        assert!(base.relative_to(Spread::of([0.0, 1.0]).unwrap()).is_none());
         assert_eq!(Spread::of([1.0, 2.0]).unwrap().median, 1.5);
     }
 

@@ -7,20 +7,14 @@ use serde::Serialize;
 
 use super::Turns;
 use crate::cli::summary::{entry, has_failed, verdict};
-use crate::repeats::{REPEATS_MIN, Spread, distinct_warnings, median_run};
+use crate::repeats::{Spread, distinct_warnings, median_run, noise_note};
 use crate::report::measures::{self, Measure};
 use crate::result::{ClusterInfo, FORMAT_VERSION, RunResult};
 
-/// The figures by their names in JSON. All but the last have a ratio.
-const FIGURES: [(&str, Measure); 7] = [
-    ("mb_per_second", measures::THROUGHPUT),
-    ("produce_p50_ms", measures::PRODUCE_P50),
-    ("produce_p99_ms", measures::PRODUCE_P99),
-    ("end_to_end_p50_ms", measures::E2E_P50),
-    ("end_to_end_p99_ms", measures::E2E_P99),
-    ("cpu_seconds_per_gb", measures::BROKER_CPU),
-    ("measured_seconds", measures::DURATION),
-];
+/// Returns the figures of a system, with their names in JSON.
+fn all_figures() -> impl Iterator<Item = (&'static str, Measure)> {
+    measures::RATIOS.into_iter().chain([("measured_seconds", measures::DURATION)])
+}
 
 /// The measured turns of all systems.
 #[derive(Serialize)]
@@ -51,10 +45,10 @@ impl Comparison {
         for (name, Turns { warm_ups, measured, .. }) in names.iter().zip(systems) {
             let repeats = Vec::from_iter(&measured);
             let figures: BTreeMap<&str, Spread> =
-                FIGURES.iter().filter_map(|(key, measure)| Some((*key, measure.spread(&repeats)?))).collect();
+                all_figures().filter_map(|(key, measure)| Some((key, measure.spread(&repeats)?))).collect();
             let ratio =
                 |key| Some((key, figures.get(key)?.relative_to(*comparison.clusters.first()?.figures.get(key)?)?));
-            let ratios = FIGURES[..FIGURES.len() - 1].iter().filter_map(|(key, _)| ratio(*key)).collect();
+            let ratios = measures::RATIOS.iter().filter_map(|(key, _)| ratio(*key)).collect();
             comparison.clusters.push(System {
                 name: (*name).to_owned(),
                 cluster: measured[0].cluster.clone(),
@@ -83,7 +77,7 @@ impl Comparison {
     pub fn to_text(&self) -> String {
         let cells = |cell: &dyn Fn(&System) -> String| Vec::from_iter(self.clusters.iter().map(cell));
         let mut rows = vec![("median (range)".to_owned(), cells(&|system| system.name.clone()))];
-        for (key, measure) in FIGURES {
+        for (key, measure) in all_figures() {
             if self.clusters.iter().any(|system| system.figures.contains_key(key)) {
                 let figure = |system: &System| system.figures.get(key).map_or("unknown".to_owned(), Spread::to_string);
                 rows.push((format!("{}, {}", measure.name, measure.unit), cells(&figure)));
@@ -106,14 +100,8 @@ impl Comparison {
             entry(&mut text, "cluster", &format!("{name}: {}; {turns}", cluster.hardware()));
         }
         entry(&mut text, "generator", &self.runs[0].machine.to_string());
-        if self.clusters.iter().flat_map(|system| system.ratios.values()).any(|ratio| ratio.contains(1.0)) {
-            entry(&mut text, "note", "A ratio whose range contains 1 shows no difference beyond the noise.");
-        }
-        if self.clusters.iter().any(|system| system.turns < REPEATS_MIN) {
-            let note =
-                format!("With fewer than {REPEATS_MIN} turns, equal clusters often differ by more than the ranges.");
-            entry(&mut text, "note", &note);
-        }
+        let turns = self.clusters.iter().map(|system| system.turns).min().expect("there are systems");
+        entry(&mut text, "note", &noise_note(turns));
         for System { name, warnings, .. } in &self.clusters {
             warnings.iter().for_each(|warning| entry(&mut text, "warning", &format!("{name}: {warning}")));
         }

@@ -40,13 +40,13 @@ pub(crate) const DURATION: Measure = Measure::new("Measured time", "s", |run| So
 
 const PRODUCE_MEAN: Measure = Measure::new("Produce mean", "ms", |run| Some(produce(run)?.mean_us / 1e3));
 pub(crate) const PRODUCE_P50: Measure = Measure::new("Produce p50", "ms", |run| Some(millis(produce(run)?.p50_us)));
-pub(crate) const PRODUCE_P99: Measure = Measure::new("Produce p99", "ms", |run| Some(millis(produce(run)?.p99_us)));
+pub(super) const PRODUCE_P99: Measure = Measure::new("Produce p99", "ms", |run| Some(millis(produce(run)?.p99_us)));
 const PRODUCE_P999: Measure = Measure::new("Produce p99.9", "ms", |run| Some(millis(produce(run)?.p999_us)));
 const PRODUCE_MAX: Measure = Measure::new("Produce max", "ms", |run| Some(millis(produce(run)?.max_us)));
 
 const E2E_MEAN: Measure = Measure::new("End-to-end mean", "ms", |run| Some(e2e(run)?.mean_us / 1e3));
 pub(crate) const E2E_P50: Measure = Measure::new("End-to-end p50", "ms", |run| Some(millis(e2e(run)?.p50_us)));
-pub(crate) const E2E_P99: Measure = Measure::new("End-to-end p99", "ms", |run| Some(millis(e2e(run)?.p99_us)));
+pub(super) const E2E_P99: Measure = Measure::new("End-to-end p99", "ms", |run| Some(millis(e2e(run)?.p99_us)));
 const E2E_P999: Measure = Measure::new("End-to-end p99.9", "ms", |run| Some(millis(e2e(run)?.p999_us)));
 const E2E_MAX: Measure = Measure::new("End-to-end max", "ms", |run| Some(millis(e2e(run)?.max_us)));
 
@@ -66,8 +66,15 @@ pub(super) const OVERVIEW: &[Measure] =
 pub(super) const SUMMARY: &[Measure] =
     &[DURATION, THROUGHPUT, RECORD_RATE, PRODUCE_P50, PRODUCE_P99, PRODUCE_P999, E2E_P50, E2E_P99, BROKER_CPU, COST];
 
-/// The rows of a workload's table of ratios.
-pub(super) const RATIOS: &[Measure] = &[THROUGHPUT, PRODUCE_P50, PRODUCE_P99, E2E_P50, E2E_P99, BROKER_CPU];
+/// The measures whose ratios compare two systems, with their names in JSON.
+pub(crate) const RATIOS: [(&str, Measure); 6] = [
+    ("mb_per_second", THROUGHPUT),
+    ("produce_p50_ms", PRODUCE_P50),
+    ("produce_p99_ms", PRODUCE_P99),
+    ("end_to_end_p50_ms", E2E_P50),
+    ("end_to_end_p99_ms", E2E_P99),
+    ("cpu_seconds_per_gb", BROKER_CPU),
+];
 
 /// The rows of a workload's table of results.
 pub(super) const DETAILS: &[Measure] = &[

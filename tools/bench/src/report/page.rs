@@ -10,7 +10,7 @@ use super::groups::{Group, all_runs};
 use super::measures;
 use super::tables::{self, Notice, RunName, Settings, Summary, Values};
 use crate::error::BenchError;
-use crate::repeats::{REPEATS_MIN, distinct};
+use crate::repeats::{distinct, noise_note};
 
 /// The variables of the template.
 #[derive(Serialize)]
@@ -37,9 +37,9 @@ struct Section {
     /// The first run of the workload, to which the ratios are relative.
     base: String,
     ratios: Vec<Values>,
-    /// The smallest number of repeats of any run, and the number that makes the ranges reliable.
+    /// The smallest number of repeats of any run.
     repeats: usize,
-    repeats_min: usize,
+    noise_note: String,
     details: Vec<Values>,
     settings: Settings,
 }
@@ -103,6 +103,7 @@ fn sections(groups: &[Group<'_>]) -> Vec<Section> {
     for group in groups {
         let name = if group.workload.is_empty() { "Details" } else { &group.workload };
         let parts = group.parts().len();
+        let repeats = group.runs.iter().map(|run| run.repeats.len()).min().expect("no group is empty");
         for (part, runs) in (1..).zip(group.parts()) {
             sections.push(Section {
                 title: if parts > 1 { format!("{name} ({part} of {parts})") } else { name.to_owned() },
@@ -112,8 +113,8 @@ fn sections(groups: &[Group<'_>]) -> Vec<Section> {
                 figures: figures::workload(runs),
                 base: group.runs[0].system.clone(),
                 ratios: tables::ratios(runs, &group.runs[0]),
-                repeats: group.runs.iter().map(|run| run.repeats.len()).min().expect("no group is empty"),
-                repeats_min: REPEATS_MIN,
+                repeats,
+                noise_note: noise_note(repeats),
                 details: tables::details(runs),
                 settings: tables::settings(runs, groups),
             });

@@ -72,7 +72,7 @@ pub(super) fn ratios(runs: &[Run<'_>], base: &Run<'_>) -> Vec<Values> {
         };
         Values::new(measure.name, measure.unit, runs.iter().map(ratio).collect())
     };
-    measures::RATIOS.iter().filter_map(values).collect()
+    measures::RATIOS.iter().filter_map(|(_, measure)| values(measure)).collect()
 }
 
 /// The table with one row per run.

@@ -133,8 +133,8 @@ impl HostProfile {
         }
     }
 
-    /// Returns the share of the smallest batch's cost that is due to its request. Each request also causes fetches by
-    /// the followers and the consumers, so the share applies to every role.
+    /// Returns the share of the smallest batch's cost that is due to its request. A produce request also causes
+    /// fetches, so the same share applies to the costs of the leader, the followers and the consumers.
     fn request_share(&self) -> f64 {
         let BatchCost { leader, follower, consumer, .. } = self.curves[0].batches[0];
         let batch_seconds = leader + f64::from(FOLLOWERS) * follower + consumer;
