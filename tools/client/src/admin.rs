@@ -122,16 +122,20 @@ impl Client {
         Ok(response)
     }
 
-    /// Returns whether the broker knows no way to the controller. Its metadata may then be out of date.
+    /// Like [`Self::describe_cluster`], but returns `None` if the node rejects or does not support the request.
     ///
     /// # Errors
-    /// Fails only if the connection does. A node that cannot tell counts as not cut off.
-    pub(crate) fn is_cut_off(&mut self) -> Result<bool, ClientError> {
+    /// Fails only if the connection does.
+    pub fn try_describe_cluster(&mut self) -> Result<Option<DescribeClusterResponse>, ClientError> {
         match self.describe_cluster() {
-            Ok(cluster) => Ok(cluster.controller_id < 0),
             Err(error) if error.is_connection_failure() => Err(error),
-            Err(_) => Ok(false),
+            result => Ok(result.ok()),
         }
+    }
+
+    /// Returns whether the broker knows no way to the controller. A node that cannot tell counts as not cut off.
+    pub(crate) fn is_cut_off(&mut self) -> Result<bool, ClientError> {
+        Ok(self.try_describe_cluster()?.is_some_and(|cluster| cluster.controller_id < 0))
     }
 
     /// Removes the registration of a broker, without moving its replicas. It succeeds if there is none.

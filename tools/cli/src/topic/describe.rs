@@ -82,7 +82,7 @@ pub(super) fn run(args: &DescribeArgs) -> Result<(), CliError> {
     }
     let is_stale = cluster.on_any_broker(|client| {
         read_assignments(client, &mut topics)?;
-        is_metadata_stale(client)
+        Ok(client.try_describe_cluster()?.is_some_and(|cluster| cluster.is_heartbeat_failing))
     })?;
     if is_stale {
         eprintln!("warning: the broker reaches no controller, so leaders and in-sync replicas may be out of date");
@@ -146,15 +146,6 @@ fn read_assignments(client: &mut Client, topics: &mut [MetadataResponseTopic]) -
         if request.cursor.is_none() {
             return Ok(());
         }
-    }
-}
-
-/// Returns whether the broker's heartbeats fail. Only Sakia reports that.
-fn is_metadata_stale(client: &mut Client) -> Result<bool, ClientError> {
-    match client.describe_cluster() {
-        Ok(cluster) => Ok(cluster.is_heartbeat_failing),
-        Err(error) if error.is_connection_failure() => Err(error),
-        Err(_) => Ok(false),
     }
 }
 
