@@ -56,7 +56,7 @@ struct WorkloadArgs {
     /// Number of partitions that the broker leads and that receive records
     #[arg(long, default_value = "16", value_parser = clap::value_parser!(u32).range(1..))]
     partitions: u32,
-    /// Followers of each partition in other zones than the leader
+    /// Followers of each partition in other zones than the leader, or in the same one with --zones 1
     #[arg(long, default_value = "1", value_parser = clap::value_parser!(u32).range(0..=9))]
     followers: u32,
     /// Followers of each partition in the leader's zone, which read the bucket but save nothing
@@ -143,12 +143,6 @@ fn positive(text: &str) -> Result<f64, String> {
 
 impl WorkloadArgs {
     fn workload(&self, zones: u32, store: StoreProfile) -> Result<Workload, CliError> {
-        if zones == 1 && self.followers > 0 {
-            return Err(CliError::invalid(format!(
-                "with --zones 1, no follower is in another zone; use --followers 0 --same-zone-followers {}",
-                self.followers + self.same_zone_followers
-            )));
-        }
         let followers = self.followers + self.same_zone_followers;
         let follower_brokers = self.follower_brokers.unwrap_or(followers);
         if followers == 0 {
@@ -165,7 +159,7 @@ impl WorkloadArgs {
             request_bytes: f64::from(self.request_bytes),
             partitions: self.partitions,
             followers,
-            cross_zone_followers: self.followers,
+            cross_zone_followers: if zones == 1 { 0 } else { self.followers },
             follower_brokers,
             streams: if self.mixed_acks { 2 } else { 1 },
             compression_ratio: self.compression_ratio,
@@ -455,8 +449,10 @@ mod tests {
                 ModelArgs::augment_args(Command::new("model")).get_matches_from([&["model"], options].concat());
             ModelArgs::from_arg_matches(&matches).unwrap().workload.workload(1, StoreProfile::S3_EXPRESS)
         };
-        assert!(workload(&["--followers=2"]).is_err_and(|error| error.to_string().contains("--same-zone-followers 2")));
-        assert_eq!(workload(&["--followers=0", "--same-zone-followers=2"]).unwrap().cross_zone_followers, 0);
+        for (options, followers) in [(&[][..], 1), (&["--followers=2"], 2), (&["--same-zone-followers=2"], 3)] {
+            let workload = workload(options).unwrap();
+            assert_eq!((workload.followers, workload.cross_zone_followers), (followers, 0));
+        }
     }
 
     #[test]
