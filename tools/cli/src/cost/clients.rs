@@ -197,7 +197,7 @@ fn owner_rows(owners: &[OwnerCost], groups: &Groups, grouping: Grouping) -> Vec<
 /// Formats the owners, with only the columns that `grouping` fills.
 fn owner_text(bill: &Bill, rows: &[(RowKey, Charges)], grouping: Grouping) -> String {
     let (title, column, unnamed) = match grouping {
-        Grouping::Group => ("group", 0, "(no group)"),
+        Grouping::Group => ("group", 0, NO_GROUP),
         Grouping::Principal => ("principal", 1, "(no client)"),
         Grouping::Reader => {
             let rows = rows.iter().map(|(key, charges)| (key.each_ref().map(String::as_str), *charges));

@@ -150,7 +150,7 @@ impl Cluster {
 
 /// Returns the highest rate if all replicas ran on the measured CPUs and drives, and what limits it.
 ///
-/// The calibration shows only a rate that the drives can reach. It counts record bytes, without the journal's copy.
+/// The limit of the drives is the highest rate of record bytes that the calibration wrote, so they may be faster.
 pub(super) fn highest_measured_rate(load: &ClusterLoad, host: &HostProfile) -> (f64, Resource) {
     let cpus = host.machine.cpus as f64;
     let by_cpu = cpus / load.cpu_seconds(host.costs(load.shape(cpus)), f64::from(load.replicas - 1));
