@@ -21,7 +21,9 @@ def test_broker_survives_running_out_of_descriptors(sandbox):
     rng = random.Random(sandbox.seed)
     cluster = ThreeZoneCluster(sandbox).start_all()
     cluster.create_topic("load", PARTITIONS, {"internal.segment.bytes": 20_000})
-    producer = BackgroundProducer(cluster, "load", PARTITIONS, RATE, config={"batch.size": 8000})
+    # The rate takes 150 segment rolls per second. On a slower disk, the producer waits instead of building a backlog.
+    config = {"batch.size": 8000, "queue.buffering.max.messages": RATE}
+    producer = BackgroundProducer(cluster, "load", PARTITIONS, RATE, config=config)
     producer.wait_for_acks(RATE)
 
     # Short shortages interrupt a segment roll between any two of its steps.
