@@ -35,7 +35,7 @@ pub const METRIC_PREFIXES: &[&str] = &[
     UNDER_REPLICATED,
 ];
 
-/// The prefixes of the families that [`super::Bill::topics`] and [`super::Bill::owners`] need, beside those of clients.
+/// The prefixes of the families that attribute the bill to topics and owners, beside those of clients.
 pub const TOPIC_METRIC_PREFIXES: &[&str] = &[
     TopicMeasure::Uploaded.family(),
     TopicMeasure::Avoided.family(),
